@@ -127,7 +127,9 @@ def test_the_timeout_also_ends_the_work_on_prefixes():
     assert (verdict.result, verdict.undecided_keys) == ("undecided", ["k0", "k1", "k2"])
 
 
-def test_listing_with_half_a_transaction_is_refuted_and_shown_as_a_listing():
+@pytest.mark.parametrize("narrow_keys_max", [0, 32])
+def test_listing_with_half_a_transaction_is_refuted_and_shown_as_a_listing(monkeypatch, narrow_keys_max):
+    monkeypatch.setattr(prefixes, "NARROW_KEYS_MAX", narrow_keys_max)
     puts = [{"op": "put", "key": key, "value": "x"} for key in ("a/1", "a/2")]
     both = record("transact", 0, 10, compare=[], then=puts, output=True) | {"else": []}
     assert verdict_on([both, record("list", 1, 9, prefix="a/", output={})]).result == "linearizable"
