@@ -81,6 +81,7 @@ def cancelled_input(client: zcluster.Client) -> None:
 
 @promise("… large results reach the program only in `result()`", POOLS)
 def large_results(client: zcluster.Client) -> None:
+    assert client.submit(add, 1, 2).result(60) == 3  # the first submit of a function reads the program's modules
     tracemalloc.start()
     try:
         part = client.submit(bytes, LARGE)

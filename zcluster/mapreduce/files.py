@@ -18,6 +18,7 @@ BLOCK_BYTES: Final = 256 << 10
 """The memory that the contents of one block should take."""
 READ_AHEAD_BYTES: Final = 4096
 """The buffer of a file that is opened for one read. Since Python 3.14 the default is 128 KiB."""
+_READ_BYTES_MAX: Final = 1 << 30  # one read of Linux returns less than 2 GiB
 _LENGTH: Final = Struct("<Q")
 
 
@@ -49,7 +50,7 @@ def create(path: Path) -> io.BufferedWriter:
         StorageError: The file cannot be created. A failed write raises the same error.
     """
     with reporting("create", path):
-        return io.BufferedWriter(_NewFile(path, "x"), 1 << 16)
+        return io.BufferedWriter(_NewFile(path, "x+"), 1 << 16)
 
 
 def unique_name(kind: str) -> str:
@@ -69,6 +70,13 @@ def cut_into_blocks(items: list[Any], sizes: Iterable[int]) -> Iterator[tuple[in
 def write_block(file: BinaryIO, data: bytes) -> None:
     file.write(_LENGTH.pack(len(data)))
     file.write(data)
+
+
+def read_back(file: io.BufferedWriter, start: int, end: int) -> bytes:
+    """Return the block between two offsets of a file from `create`, which has been flushed."""
+    offsets = range(start + _LENGTH.size, end, _READ_BYTES_MAX)
+    with reporting("read", file.name):
+        return b"".join([os.pread(file.fileno(), min(end - offset, _READ_BYTES_MAX), offset) for offset in offsets])
 
 
 def read_exactly(file: BinaryIO, size: int) -> bytes:

@@ -18,7 +18,6 @@ from zcluster.errors import NotSupported
 from zcluster.mapreduce import files
 from zcluster.mapreduce.changes import LoadedValues
 from zcluster.mapreduce.codec import Codec
-from zcluster.mapreduce.files import Extent
 
 VALUE_BYTES: Final = 64
 """The memory of a packed value in a list, without its `len`."""
@@ -90,7 +89,7 @@ class StoredValues(Sequence[Any]):
         self._file.raw.close()
 
     def _packed(self, number: int) -> list[Any]:
-        (data,) = Extent(str(self._path), self._offsets[number], self._offsets[number + 1]).blocks()
+        data = files.read_back(self._file, self._offsets[number], self._offsets[number + 1])
         packed: list[Any] = pickle.loads(data)
         return packed
 

@@ -8,6 +8,7 @@ from tests.generated.consumers.oracle import check_seed
 HANDLERS_PER_TEST = 25
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("part", range(deep(4)))
 def test_generated_handlers_skip_no_record_in_silence(part):
     first = SEED * 100_000 + part * HANDLERS_PER_TEST
