@@ -14,6 +14,9 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
+from collections.abc import Callable
+from functools import partial
 from types import FrameType
 from typing import Any, Final
 
@@ -69,4 +72,11 @@ def _raise(number: int, frame: FrameType | None) -> None:
     if not requested:
         requested = True
         remaining_items.clear()
+        sys.unraisablehook = partial(_report_unless_ours, sys.unraisablehook)
         raise Interrupted("the task has timed out or was cancelled")
+
+
+def _report_unless_ours(report: Callable[[Any], object], unraisable: Any) -> None:
+    """The signal may arrive in a finalizer, or between an `open` and its `with`. Neither is the task's mistake."""
+    if not issubclass(unraisable.exc_type, Interrupted | ResourceWarning):
+        report(unraisable)

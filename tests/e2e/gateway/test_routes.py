@@ -221,10 +221,11 @@ def test_a_token_cannot_reach_other_jobs_through_options(client, port):
 
 
 def test_a_job_of_another_function_does_not_stand_in_for_a_new_one(call, client):
-    client.jobs.options(id="order-1", unique="order-2", delay=999).enqueue("deployed:collect")
+    client.jobs.options(id="order-1", unique="order-2", delay=999).enqueue("other:job")
     for options in ({"id": "order-1"}, {"unique": "order-2"}):
         assert call("POST", "/jobs", {"function": "deployed:echo", "args": [1], **options}).problem == (409, "Conflict")
-    assert call("POST", "/jobs", {"function": "deployed:collect", "unique": "order-2"}).json["id"] == "order-1"
+    same = client.jobs.options(unique="order-3", delay=999).enqueue("deployed:echo", 1)
+    assert call("POST", "/jobs", {"function": "deployed:echo", "args": [1], "unique": "order-3"}).json["id"] == same.id
 
 
 def test_services_batch_across_requests_and_report_failures(call):
