@@ -62,8 +62,8 @@ def consumer(
 
     A commit or a transaction with `through=record` takes effect at once, and several may follow each other. From the
     first one on, the function's returns commit nothing. The records come again, and use no attempt; after `attempts`
-    such returns in a row, the partition is shown as blocked. A new deploy begins anew, except for a return from inside
-    a loop over the batch.
+    such returns in a row, the partition is shown as blocked. A new deploy starts afresh, except for a return from
+    inside a loop over the batch.
 
     Without `through`, these rules hold for any loop, also over a copy, and for threads and `asyncio.gather`:
 

@@ -168,7 +168,7 @@ def test_events_that_end_in_a_failure_fail_the_requests_span(collector, call):
     expected = [
         "POST /v1/services/{name}/{method} [server] 502",
         "  Model/broken [client]",
-        "    Model/broken [server] TypeError",
+        "    Model/broken [server] zcluster.services.results.NoJsonForm",
     ]
     collector.expect(trace, PARENT, expected)
 

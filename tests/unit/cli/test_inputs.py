@@ -123,7 +123,7 @@ def test_an_endless_script_is_refused(run: Run, cluster: FakeCluster, monkeypatc
     assert (done.exit_code, "too long for a script" in done.stderr) == (2, True)
 
 
-@pytest.mark.parametrize("line", ["sim --seeds @", "logs --lines @", "watch --limit @", "chaos --rate nan"])
+@pytest.mark.parametrize("line", ["sim --seeds @", "logs --lines @", "watch --since @", "chaos --rate nan"])
 def test_an_absurd_number_is_refused_by_its_option(run: Run, line: str) -> None:
     done = run(*line.replace("@", "9" * 30).split())
     assert (done.exit_code, line.split()[1] in done.stderr, "2**63" in done.stderr) == (2, True, True)

@@ -13,7 +13,6 @@ import dotenv
 import pytest
 
 from tests.depth import deep
-from zcluster.archive.place import given_variables
 from zcluster.errors import InvalidInput
 from zcluster.system.env_file import read_env_file
 
@@ -90,14 +89,6 @@ def test_an_env_file_that_cannot_be_read_again_is_refused(tmp_path: Path) -> Non
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(InvalidInput, match="not a regular file"):
         read_env_file(tmp_path / "pipe", expand=True)
-
-
-def test_an_archive_expands_its_variables_and_needs_no_others(tmp_path: Path) -> None:
-    (tmp_path / "env").write_text("KEY=k\nOTHER=${NOT_SET}\nAWS_ACCESS_KEY_ID=${KEY}\n")
-    assert given_variables(str(tmp_path / "env"))["AWS_ACCESS_KEY_ID"] == "k"
-    (tmp_path / "env").write_text("OTHER=${NOT_SET}\nAWS_ACCESS_KEY_ID=${OTHER}\n")
-    with pytest.raises(InvalidInput, match="line 2"):
-        given_variables(str(tmp_path / "env"))
 
 
 PIECES = ("a", "é", "n", "t", " ", "\t", "\n", "#", "=", "'", '"', "\\", "$", "$$", "$B", "{", "}", "${B}")

@@ -1,4 +1,4 @@
-"""What a workflow knows of the code that has run it, so that a faulty deploy runs no compensation.
+"""Records the code that has run a workflow, so that a faulty deploy runs no compensation.
 
     code    [VERSION, IS_EARLY]. It outlasts a restart
 
