@@ -96,7 +96,7 @@ LOCAL = _paths(
     jobs.runner.neighbours jobs.runner.discovery jobs.calls.search apps.pace coordination.trend
     mapreduce.driver mapreduce.keys mapreduce.scratch mapreduce.streaming.run node.histories
     node.snapshot_transfer.Installed tasks.direct.remove_endpoint
-    mapreduce.copies._seed mapreduce.suspicions
+    mapreduce.copies._seed mapreduce.rows._records_above mapreduce.suspicions
     services.batching.Result services.batching.batching_of services.overview services.release services.routing
     services.error_log services.figures services.scaling services.annotations services.upload_paths
     jobs.schemas services.results._as_base
