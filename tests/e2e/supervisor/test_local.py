@@ -177,9 +177,11 @@ def test_forked_children_of_owner(home: Path) -> None:
 
 def test_control_c_reaches_owner_only(home: Path) -> None:
     body = """
+        import time
         try:
             print('ready', flush=True)
-            signal.pause()
+            while True:  # `pause` would miss a signal that comes just before it
+                time.sleep(0.05)
         except KeyboardInterrupt:
             print(cluster.status()['state'], flush=True)
     """
