@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import sys
 
+import zcluster
 from zcluster.guest.unfaked import os
 from zcluster.release.importer import Snapshot, pack
 
-_DIRECTORY = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+_DIRECTORY = os.path.abspath(zcluster.__path__[0])
 
 
 def keep() -> Snapshot | None:
