@@ -147,8 +147,8 @@ def archived_cluster(system: str, archive: str, **settings: Any) -> Iterator[Any
 
 
 def count_gaps(archive: str) -> int:
-    from zcluster.archive.reading import read_histories, silent
-    from zcluster.archive.target import open_target
+    from zcluster.admin.archive.reading import read_histories, silent
+    from zcluster.admin.archive.target import open_target
 
     (history,) = read_histories(open_target(archive), silent)
     return len(history.ranges()) - 1
@@ -222,8 +222,8 @@ class Restored(NamedTuple):
 
 
 def restore_here(archive: str, puts: int) -> Restored:
+    from zcluster.admin.archive.history import Moment
     from zcluster.admin.restoring.restore import restore
-    from zcluster.archive.history import Moment
 
     seeded_at = []
     began = time.perf_counter()

@@ -7,8 +7,8 @@ import math
 from benchmarks.ratios import speedup_text
 from benchmarks.scorecard import Outcomes
 from benchmarks.tables import PICTURED
+from zcluster.base.text.svg import LINE_HEIGHT, MARGIN, Picture, Scale
 from zcluster.bench.intervals import CONFIDENCE, Ratio, verdict
-from zcluster.text.svg import LINE_HEIGHT, MARGIN, Picture, Scale
 
 WIDTH = 880
 PEER_RIGHT, LEFT, RIGHT, VALUE_LEFT = 366, 384, 672, 690

@@ -12,7 +12,7 @@ from typing import Final
 from common import facts, median, options, say, say_header, say_table, spread, verdict, write
 
 import zcluster
-from zcluster.coordination.steps import run
+from zcluster.client.steps import run
 from zcluster.streams import Group
 from zcluster.streams.groups import admin
 from zcluster.streams.groups.layout import Keys

@@ -54,7 +54,7 @@ def measure(arguments: list[str], limit_s: float, checkout: Path, inputs: Path, 
 
     Raises: Failed.
     """
-    from zcluster.platform.linux import Descendants  # the pages can be written on any system
+    from zcluster.host.platform.linux import Descendants  # the pages can be written on any system
 
     Descendants().adopt()
     scratch = Path(tempfile.mkdtemp(prefix="zcb-"))  # short, because it holds sockets

@@ -114,7 +114,7 @@ def several_programs(cluster: zcluster.LocalCluster, workers: int, count: int) -
 
 
 def measure(workers: int, is_own: bool, scale: float) -> dict[str, float]:
-    from zcluster.platform.linux import Descendants  # the pages can be written on any system
+    from zcluster.host.platform.linux import Descendants  # the pages can be written on any system
 
     Descendants().adopt()  # so that the detached supervisor is counted
     with ExitStack() as stack:

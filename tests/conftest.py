@@ -99,7 +99,7 @@ def pytest_collection_finish() -> None:
 def preload_only_dependencies() -> Iterator[None]:
     """Workers import the packages that their program's modules use. Here those modules are all the tests, whose tools
     would cost each worker a second."""
-    from zcluster.shipping import description
+    from zcluster.tasks.shipping import description
 
     in_use = description.modules_in_use
     with pytest.MonkeyPatch.context() as patch:
@@ -111,7 +111,7 @@ def preload_only_dependencies() -> Iterator[None]:
 def forget_earlier_calls() -> None:
     """A task with inputs compares the data that every earlier call of the process has reached. With the calls of other
     test modules, a long chain of tasks could take minutes."""
-    if (module := sys.modules.get("zcluster.shipping.program")) and (program := module.Program._current):
+    if (module := sys.modules.get("zcluster.tasks.shipping.program")) and (program := module.Program._current):
         program._setup._reached.clear()
 
 

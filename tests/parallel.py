@@ -3,7 +3,7 @@
 import psutil
 import pytest
 
-from zcluster.platform.cgroups import SELF, cgroup_limits
+from zcluster.host.platform.cgroups import SELF, cgroup_limits
 from zcluster.system.processors import usable_processors
 
 PROCESSES_MAX = 8

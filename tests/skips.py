@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from zcluster import platform
+from zcluster.host import platform
 
 LINUX_ONLY = "portable mode has no"
 ALLOWED_REASONS = ("ray is not installed", LINUX_ONLY)

@@ -2,7 +2,7 @@
 
 A client offers the key-value store (`kv`), tasks (`submit`, `map`) and the async form of both (`aio`). It opens its
 connections on first use and is safe for many threads. A forked child opens connections of its own, and a pickled client
-reconnects. It is composed of the systems that `connect` has chosen (`zcluster.connecting.systems`), and has no code for
+reconnects. It is composed of the systems that `connect` has chosen (`zcluster.adapters.systems`), and has no code for
 any one of them. Starting clusters is the job of `zcluster.admin`.
 """
 
@@ -18,15 +18,15 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, Unpack, overload
 
+from zcluster.adapters import adapter_for, check_stream_address, holds_streams, is_address, job_store
+from zcluster.adapters.shared import with_shared_data
+from zcluster.adapters.systems import ClusterSystem, System, Systems, cluster_system, running_cluster
 from zcluster.base.default_cluster import DefaultCluster, default_cluster
 from zcluster.base.internals import HidesInternals
 from zcluster.client.shield import shielded, shielded_with_undo
 from zcluster.config import STREAMS_VARIABLE, ClusterSpec, find_directory, has_ambiguous_store
-from zcluster.connecting import adapter_for, check_stream_address, holds_streams, is_address, job_store
-from zcluster.connecting.shared import with_shared_data
-from zcluster.connecting.systems import ClusterSystem, System, Systems, cluster_system, running_cluster
 from zcluster.errors import Closed, InvalidInput
-from zcluster.guest import leaving, modules
+from zcluster.host.guest import leaving, modules
 from zcluster.system import fence
 from zcluster.tasks.client.signatures import Inputs, typed_async_map, typed_map
 from zcluster.tasks.options import TaskOptions, lists_options
@@ -157,7 +157,7 @@ class Client(metaclass=HidesInternals):
 
     def streams(self, *, timeout: float = 10) -> list[StreamInfo]:
         """Describe all streams, in the order of their names."""
-        from zcluster.coordination.steps import run
+        from zcluster.client.steps import run
 
         return run(None, self.stream_backend.streams(timeout))
 
@@ -620,7 +620,7 @@ class Client(metaclass=HidesInternals):
         return f"<zcluster.Client of {tasks.name}{' (closed)' if self._closed else ''}{streams_note}>"
 
     def _repr_html_(self) -> str | None:
-        from zcluster.text.notebook import client_form
+        from zcluster.base.text.notebook import client_form
 
         if self.systems.tasks.spec is None:
             return None  # a notebook then shows `repr`
@@ -687,7 +687,7 @@ class AsyncClient(metaclass=HidesInternals):
 
     async def streams(self, *, timeout: float = 10) -> list[StreamInfo]:
         """Like `Client.streams`."""
-        from zcluster.coordination.steps import run_async
+        from zcluster.client.steps import run_async
 
         return await run_async(None, self.stream_backend.streams(timeout))
 
@@ -932,7 +932,7 @@ def _open_systems(name: Where | None, kv: Where | None, streams: str | None, on_
             raise InvalidInput(f"kv= only goes with a dask:// or ray:// address; leave it out for {subject}")
         store = _open_systems(kv, None, None, on_failure).store
     if (default.pool and default.named) or has_ambiguous_store(default):
-        from zcluster.connecting.pool_task import systems_of_pool_task
+        from zcluster.adapters.pool_task import systems_of_pool_task
 
         main = systems_of_pool_task(default.pool, default.named)
     elif adapter is None:

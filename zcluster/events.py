@@ -28,8 +28,8 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.base.permissions import share
-from zcluster.platform.clock import monotonic_ns
-from zcluster.text.escaping import escape_json
+from zcluster.base.text.escaping import escape_json
+from zcluster.host.platform.clock import monotonic_ns
 
 FILE: Final = "logs/events.jsonl"
 QUEUE_MAX: Final = 1000

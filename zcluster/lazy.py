@@ -8,14 +8,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from zcluster.adapters import holds_streams, is_address, job_store
+from zcluster.adapters.systems import Systems
 from zcluster.api import AsyncClient, Client, connect
 from zcluster.base.default_cluster import CLUSTER_VARIABLES, default_cluster
+from zcluster.base.text.addresses import hide_secrets
 from zcluster.config import find_directory
-from zcluster.connecting import holds_streams, is_address, job_store
-from zcluster.connecting.systems import Systems
-from zcluster.guest import modules
+from zcluster.host.guest import modules
 from zcluster.system import fence
-from zcluster.text.addresses import hide_secrets
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:

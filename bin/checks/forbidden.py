@@ -57,10 +57,10 @@ def check_randomness(path: Path, tree: ast.Module) -> Iterator[str]:
 
 
 def check_kernel_calls(path: Path, text: str) -> Iterator[str]:
-    if path.parts[0] == "zcluster" and path.parts[1] != "platform":
+    if path.parts[0] == "zcluster" and path.parts[1:3] != ("host", "platform"):
         for found in _KERNEL.finditer(text):
             line = text.count("\n", 0, found.start()) + 1
-            yield f"{path}:{line}: {found[0]} differs by kernel; use zcluster.platform"
+            yield f"{path}:{line}: {found[0]} differs by kernel; use zcluster.host.platform"
 
 
 def check_docstrings(path: Path, text: str) -> Iterator[str]:

@@ -26,11 +26,11 @@ class Layer(NamedTuple):
 
 
 def layers() -> list[Layer]:
-    """Return the layers from the top down, as the first import contract and its comments give them."""
+    """Return the layers from the top down, as the contract of layers and its comments give them."""
     lines = IMPORTS.partition("\nlayers = [\n")[2].partition("\n]")[0]
     found = []
-    for name, purpose, line in re.findall(r'# ([\w ]+): (.*)\n *"(.*)"', lines):
-        members = line.split(" : ")
+    for name, purpose, rows in re.findall(r'# ([\w ]+): (.*)((?:\n *".*)+)', lines):
+        members = re.findall(r"\w+", rows)
         in_core = [member for member in members if member in ARCHITECTURE["core"]]
         found.append(Layer(name, purpose, in_core, [member for member in members if member not in in_core]))
     return found

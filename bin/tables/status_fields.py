@@ -1,4 +1,4 @@
-"""The fields of `status --json`, from the records of `zcluster.status` and the `Attributes` of their docstrings.
+"""The fields of `status --json`, from the records of `zcluster.admin.status` and the `Attributes` of their docstrings.
 
 An entry of `Attributes` may describe several fields, as `term, leader: as this node sees them` does. The fields that
 no entry describes share a row. A field that holds a record is followed by that record's fields, unless its entry names
@@ -16,10 +16,10 @@ from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 from msgspec import Struct
 
 from tables.markdown import names, table
+from zcluster.admin.status import records, replies
 from zcluster.base.problems import Fix, Problem
 from zcluster.jobs.model.info import QueueInfo
 from zcluster.services.records import LastError
-from zcluster.status import records, replies
 from zcluster.system.deployments import Declared
 
 IMPORTED_FOR_TYPES = {"QueueInfo": QueueInfo, "LastError": LastError}

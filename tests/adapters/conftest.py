@@ -18,7 +18,7 @@ from tests.adapters.nats_servers import NATS, NatsServers
 from tests.adapters.postgres_cluster import ClusterOnPostgres
 from tests.adapters.postgres_server import PGBOUNCER, PROGRAMS, PgBouncer, PostgreSQL
 from tests.skips import LINUX_ONLY
-from zcluster import platform
+from zcluster.host import platform
 
 PACKAGES = {
     "zcluster": "zmq",

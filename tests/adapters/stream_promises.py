@@ -15,7 +15,7 @@ import pytest
 import zcluster
 from tests.adapters.promises import STREAMS, fresh, promise, together
 from tests.polling import until
-from zcluster.coordination.steps import run
+from zcluster.client.steps import run
 from zcluster.machines.streams.records import NewRecords
 from zcluster.objects import Replicated, reads, snapshot
 

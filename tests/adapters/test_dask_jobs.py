@@ -14,7 +14,7 @@ from tests.adapters.conftest import missing
 from tests.adapters.job_promises import PATIENCE_S
 from tests.polling import until
 from tests.ports import free_ports
-from zcluster.connecting import job_store
+from zcluster.adapters import job_store
 from zcluster.jobs import hooks
 
 pytestmark = pytest.mark.skipif(bool(missing("dask")), reason=missing("dask") or "")

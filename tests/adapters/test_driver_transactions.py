@@ -10,7 +10,7 @@ from tests.adapters.conftest import missing
 from tests.adapters.postgres_server import new_schema
 from tests.unit.jobs.flows import Flow
 from zcluster import current_job
-from zcluster.databases import driver_writes
+from zcluster.jobs.databases import driver_writes
 
 MISSING = missing("postgres")
 pytestmark = pytest.mark.skipif(MISSING is not None, reason=str(MISSING))

@@ -21,7 +21,7 @@ from tests.e2e.conftest import private_home  # noqa: F401
 from tests.e2e.releases import Installation
 from tests.polling import until
 from zcluster.base import wire
-from zcluster.coordination import steps
+from zcluster.client import steps
 from zcluster.jobs.calls import enqueueing
 
 WRITERS = 4

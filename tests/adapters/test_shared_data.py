@@ -24,9 +24,9 @@ from tests.polling import until
 from tests.ports import free_ports
 from zcluster import config
 from zcluster.admin.cluster import Cluster
+from zcluster.cli.dashboard.server import ANSWERS, Dashboard
+from zcluster.cli.dashboard.view import Language
 from zcluster.cli.observe.events import sentence
-from zcluster.dashboard.server import ANSWERS, Dashboard
-from zcluster.dashboard.view import Language
 from zcluster.system import shared_data
 
 

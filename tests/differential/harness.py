@@ -22,7 +22,7 @@ from typing import Any
 from verdict import DASK, NOTICE, PORTED, REFERENCES, Outcome, Program, judge
 
 import zcluster
-from zcluster import platform
+from zcluster.host import platform
 
 HERE = Path(__file__).resolve().parent
 RUN_SECONDS_MAX = 120

@@ -6,7 +6,7 @@ import work
 from django.db import connections
 from django.test import TransactionTestCase
 
-from zcluster.databases.redirection import permissions
+from zcluster.jobs.databases.redirection import permissions
 from zcluster.testing import jobs_under_test
 
 

@@ -13,9 +13,9 @@ from typing import Any, Final, TypeVar
 import pytest
 
 from tests.skips import LINUX_ONLY
+from zcluster.cli.dashboard.server import Dashboard
+from zcluster.cli.dashboard.view import ClusterControls, Language
 from zcluster.cli.observe.events import sentence
-from zcluster.dashboard.server import Dashboard
-from zcluster.dashboard.view import ClusterControls, Language
 
 T = TypeVar("T")
 WAIT_S: Final = 60.0

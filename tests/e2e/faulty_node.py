@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from zcluster import platform
+from zcluster.host import platform
 from zcluster.machines.host import ClusterMachine
 from zcluster.node.__main__ import main
 from zcluster.storage.disk import PosixDisk

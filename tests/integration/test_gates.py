@@ -396,7 +396,9 @@ def test_leftover_processes_of_a_test_run_are_found_and_killed(
 def test_examples_in_docstrings_are_true() -> None:
     failed = []
     for found in pkgutil.walk_packages(zcluster.__path__, "zcluster."):
-        if found.name.endswith("__main__") or (found.name == "zcluster.platform.linux" and sys.platform != "linux"):
+        if found.name.endswith("__main__") or (
+            found.name == "zcluster.host.platform.linux" and sys.platform != "linux"
+        ):
             continue
         try:
             module = importlib.import_module(found.name)

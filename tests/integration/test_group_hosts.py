@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from zcluster.platform import Life
+from zcluster.host.platform import Life
 from zcluster.streams.groups import blame
 from zcluster.system import process
 

@@ -8,7 +8,7 @@ import pytest
 FIRST_IMPORT = """
 import importlib, sys
 if sys.argv[1] == "snapshot":
-    from zcluster.release.keeping import keep
+    from zcluster.host.release.keeping import keep
     keep()
 first, second = map(importlib.import_module, sys.argv[2:])
 assert first is second and first.__spec__.name == first.__name__
@@ -19,9 +19,10 @@ assert eval(sys.argv[3], {"zcluster": sys.modules["zcluster"]}) is first  # as a
 @pytest.mark.parametrize(
     "arguments",
     [
-        "files zcluster.tasks.shipping.pickling.plain zcluster.shipping.pickling.plain",
+        "files zcluster.shipping.pickling.plain zcluster.tasks.shipping.pickling.plain",
         "files zcluster.adapters.systems zcluster.connecting.systems",
         "snapshot zcluster.connecting.shared zcluster.adapters.shared",
+        "files zcluster.status.replies zcluster.admin.status.replies",
         "snapshot zcluster.tasks.shipping.script zcluster.shipping.script",
         "snapshot zcluster.shipping.pickling.plain zcluster.tasks.shipping.pickling.plain",
     ],

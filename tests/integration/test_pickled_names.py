@@ -11,8 +11,8 @@ import pytest
 
 import zcluster
 from zcluster import config, streams
-from zcluster.release import moved
-from zcluster.shipping import program
+from zcluster.host.release import moved
+from zcluster.tasks.shipping import program
 
 pytestmark = pytest.mark.medium
 
@@ -75,7 +75,7 @@ def test_every_former_name_leads_to_a_file():
 
 def test_a_former_name_of_no_module_is_not_found():
     with pytest.raises(ModuleNotFoundError):
-        importlib.import_module("zcluster.tasks.shipping.missing")
+        importlib.import_module("zcluster.shipping.missing")
 
 
 def test_the_search_for_code_in_a_pickle_uses_the_pickled_name():

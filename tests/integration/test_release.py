@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from zcluster.release.starting import same_release, without_snapshot
+from zcluster.host.release.starting import same_release, without_snapshot
 
 PRELUDE = """
 import os, pathlib, shutil, subprocess, sys
@@ -24,7 +24,7 @@ def install_next_release():
     (PACKAGE / "added.py").touch()
 
 def child_release():
-    from zcluster.release.starting import same_release
+    from zcluster.host.release.starting import same_release
 
     with same_release(["-c", "import zcluster.sample as sample; print(sample.RELEASE)"]) as start:
         subprocess.run([sys.executable, "-P", *start.arguments], pass_fds=start.descriptors, check=True)
@@ -80,7 +80,7 @@ def test_a_program_can_ask_for_a_module_that_no_release_has(library: Path) -> No
 
 def test_a_child_gets_the_release_after_all_descriptors_were_closed(library: Path) -> None:
     code = """
-from zcluster.release.starting import share_with_children
+from zcluster.host.release.starting import share_with_children
 share_with_children()
 os.closerange(3, 100)
 others = [open(os.devnull) for _ in range(10)]

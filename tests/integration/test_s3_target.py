@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.s3_mock import BUCKET, Refusal, Request, S3Mock
-from zcluster.archive import s3
-from zcluster.archive.reading import read_histories
-from zcluster.archive.s3 import S3Target
+from zcluster.admin.archive import s3
+from zcluster.admin.archive.reading import read_histories
+from zcluster.admin.archive.s3 import S3Target
 from zcluster.bench.scratch import scratch_archive
 from zcluster.errors import InvalidInput, StorageError
 

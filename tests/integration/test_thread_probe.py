@@ -10,7 +10,7 @@ from tests.skips import linux_only
 UNDER_A_LIMIT = """
 import resource, sys
 from zcluster.config import make_settings
-from zcluster.platform import cgroups
+from zcluster.host.platform import cgroups
 from zcluster.system.thread_room import check_thread_room
 
 cgroups.near_thread_limits = lambda needed: ["ulimit -u is near"]

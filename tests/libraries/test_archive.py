@@ -14,7 +14,7 @@ from tests.e2e.archive.disaster import progress_of, running, survive_disaster
 from tests.e2e.cli.commands import in_process, z
 from tests.libraries.seaweedfs import BUCKET, SeaweedFS
 from tests.polling import until
-from zcluster.archive.target import Target, open_target
+from zcluster.admin.archive.target import Target, open_target
 from zcluster.system.archive_control import s3_variables
 
 ADDRESS = f"s3://{BUCKET}/shop"

@@ -9,9 +9,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from zcluster.archive import s3
-from zcluster.archive.ledger import Anchor, Ledger
-from zcluster.archive.writer import HistoryWriter
+from zcluster.admin.archive import s3
+from zcluster.admin.archive.ledger import Anchor, Ledger
+from zcluster.admin.archive.writer import HistoryWriter
 from zcluster.base.types import KIND_NOOP, Entry
 from zcluster.system.archive_control import s3_variables
 

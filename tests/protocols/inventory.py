@@ -51,8 +51,8 @@ PROTOCOLS = (
         protocol.PROTOCOL,
         "raise PROTOCOL in zcluster/tasks/protocol.py, and see RECIPE_PROTOCOL_MIN in tasks/actor_hosting/kept.py",
         pickled=_paths(
-            "actors connecting.shared connecting.systems api._reconnect apps executor joblib jobs.execute jobs.hooks "
-            "jobs.host jobs.model.transitions mapreduce services shipping streams.groups.member.Options tasks"
+            "actors adapters.shared adapters.systems api._reconnect apps executor joblib jobs.execute jobs.hooks "
+            "jobs.host jobs.model.transitions mapreduce services streams.groups.member.Options tasks"
         ),
         whole=_paths(
             "tasks.interrupt.Interrupted tasks.protocol tasks.queries mapreduce.codec.Codec "
@@ -65,7 +65,8 @@ PROTOCOLS = (
         "raise PROTOCOL in zcluster/actors/connection.py",
         pickled=_paths(
             "actors.cluster actors.handle actors.monitor actors.pickling actors.sources services.backend.Reading "
-            "connecting.systems api._reconnect services.cluster services.handle shipping.payload shipping.pickling"
+            "adapters.systems api._reconnect services.cluster services.handle tasks.shipping.payload "
+            "tasks.shipping.pickling"
         ),
         whole=_paths("actors.connection services.records"),
     ),
@@ -88,40 +89,38 @@ PROTOCOLS = (
 
 LOCAL = _paths(
     """
-    actors.backend actors.cycles actors.items actors.lifetime actors.link actors.server
-    actors.stacks actors.unseen
-    apps.application apps.consumer_part apps.parts config.settings.Rules
-    jobs.model.backlog jobs.calls.single_job jobs.model.info jobs.model.request jobs.runner.workload
-    jobs.model.transitions.Policy jobs.model.transitions.Version jobs.model.transitions.Write jobs.runner.adoption
-    jobs.runner.neighbours jobs.runner.discovery jobs.calls.search apps.pace coordination.trend
-    mapreduce.driver mapreduce.keys mapreduce.scratch mapreduce.streaming.run node.histories
-    node.snapshot_transfer.Installed tasks.direct.remove_endpoint
-    mapreduce.copies._seed mapreduce.rows._records_above mapreduce.suspicions
-    services.batching.Result services.batching.batching_of services.overview services.release services.routing
-    services.error_log services.figures services.scaling services.annotations services.upload_paths
-    jobs.schemas services.results._as_base
-    services.upload_parts services.validation.read_json services.http_calls._read_shell_argument
-    tasks.client.backend tasks.client.cluster tasks.client.cluster_aio tasks.client.dependants tasks.client.futures
-    tasks.client.inputs tasks.client.loan tasks.client.printing tasks.client.signatures tasks.interrupt tasks.options
-    tasks.router tasks.running tasks.shared_files shipping.globals.changes shipping.globals.merging
-    shipping.program shipping.script shipping.selection shipping.setup.replay_plan shipping.together
-    shipping.setup.applying shipping.setup.preparation shipping.pickling.markers._State
-    shipping.setup.module_reach shipping.setup.module_reading shipping.setup.module_values
-    shipping.setup.scope shipping.setup.top_level tasks.worker.inbox tasks.worker.loans tasks.worker.outbox
-    tasks.worker.output actors.pickling._dump_objects shipping.payload.load_exception shipping.payload.outcome
-    tasks.revocation tasks.worker.custody tasks.worker.runner_process.RunnerReply
-    actors.pickling.Arguments actors.pickling._pin_result
-    shipping.globals.lifetimes shipping.globals.untracked._refers_to
+    actors.backend actors.cycles actors.items actors.lifetime actors.link actors.pickling.Arguments
+    actors.pickling._dump_objects actors.pickling._pin_result actors.server actors.stacks actors.unseen apps.application
+    apps.consumer_part apps.pace apps.parts config.settings.Rules coordination.trend jobs.calls.search
+    jobs.calls.single_job jobs.model.backlog jobs.model.info jobs.model.request jobs.model.transitions.Policy
+    jobs.model.transitions.Version jobs.model.transitions.Write jobs.runner.adoption jobs.runner.discovery
+    jobs.runner.neighbours jobs.runner.workload jobs.schemas mapreduce.copies._seed mapreduce.driver mapreduce.keys
+    mapreduce.rows._records_above mapreduce.scratch mapreduce.streaming.run mapreduce.suspicions node.histories
+    node.loop node.snapshot_transfer.Installed services.annotations services.batching.Result
+    services.batching.batching_of services.error_log services.figures services.http_calls._read_shell_argument
+    services.overview services.release services.results._as_base services.routing services.scaling services.upload_parts
+    services.upload_paths services.validation.read_json tasks.client.backend tasks.client.cluster
+    tasks.client.cluster_aio tasks.client.dependants tasks.client.futures tasks.client.inputs tasks.client.loan
+    tasks.client.printing tasks.client.signatures tasks.direct.remove_endpoint tasks.interrupt tasks.options
+    tasks.revocation tasks.router tasks.running tasks.shared_files tasks.shipping.globals.changes
+    tasks.shipping.globals.lifetimes tasks.shipping.globals.merging tasks.shipping.globals.untracked._refers_to
+    tasks.shipping.payload.load_exception tasks.shipping.payload.outcome tasks.shipping.pickling.markers._State
+    tasks.shipping.program tasks.shipping.script tasks.shipping.selection tasks.shipping.setup.applying
+    tasks.shipping.setup.module_reach tasks.shipping.setup.module_reading tasks.shipping.setup.module_values
+    tasks.shipping.setup.own_modules.known tasks.shipping.setup.ownership.data_flow
+    tasks.shipping.setup.ownership.holding tasks.shipping.setup.ownership.outside tasks.shipping.setup.ownership.places
+    tasks.shipping.setup.ownership.rules tasks.shipping.setup.ownership.tables tasks.shipping.setup.ownership.writers
+    tasks.shipping.setup.preparation tasks.shipping.setup.replay_plan tasks.shipping.setup.scope
+    tasks.shipping.setup.top_level tasks.shipping.together tasks.worker.custody tasks.worker.inbox tasks.worker.loans
+    tasks.worker.outbox tasks.worker.output tasks.worker.runner_process.RunnerReply tasks.worker.spares
     tasks.worker.spawned tasks.worker.spawner
-    node.loop tasks.worker.spares shipping.setup.own_modules.known shipping.setup.ownership.data_flow
-    shipping.setup.ownership.holding shipping.setup.ownership.outside shipping.setup.ownership.places
-    shipping.setup.ownership.rules shipping.setup.ownership.tables shipping.setup.ownership.writers
+    transport.cached_reads
     """
 )
 """The places whose records and functions never leave their process."""
 
 PICKLING = _paths(
-    "actors connecting.shared connecting.systems api apps executor joblib jobs mapreduce services shipping "
+    "actors adapters.shared adapters.systems api apps executor joblib jobs mapreduce services "
     "streams.groups.member tasks"
 )
 """The places that hand functions and classes of zcluster to a pickler."""

@@ -10,9 +10,6 @@ import pytest
 
 from tests.depth import deep
 from zcluster.base.types import MS
-from zcluster.cached_reads import publishing, table
-from zcluster.cached_reads.copies import Copies
-from zcluster.cached_reads.table import RETIRED, Column
 from zcluster.checker.history import parse_history
 from zcluster.checker.verdict import check_history
 from zcluster.consensus.paxos import Paxos
@@ -20,6 +17,9 @@ from zcluster.consensus.raft import Raft
 from zcluster.node.replica import Replica
 from zcluster.sim.run import Case, Run, run_case
 from zcluster.sim.workloads import cached_reads
+from zcluster.transport.cached_reads import publishing, table
+from zcluster.transport.cached_reads.copies import Copies
+from zcluster.transport.cached_reads.table import RETIRED, Column
 
 Patch = pytest.MonkeyPatch
 

@@ -11,10 +11,10 @@ from zcluster.base import wire
 from zcluster.base.types import MS
 from zcluster.client.kv.lease import HeldLease
 from zcluster.client.kv.standing import LongPoll
+from zcluster.client.steps import Steps
 from zcluster.consensus.paxos import Paxos
 from zcluster.consensus.raft import Raft
 from zcluster.coordination.queue import Queue, Ticket
-from zcluster.coordination.steps import Steps
 from zcluster.machines.kv.leases import Leases
 from zcluster.machines.kv.quota import Quota
 from zcluster.machines.kv.scans import Scan

@@ -12,9 +12,9 @@ import pytest
 
 import zcluster
 from tests.bin_scripts import import_from_bin
+from zcluster.admin.status import judge
 from zcluster.base.problems import CHANGE_STEPS, FIRST, PROBLEMS
 from zcluster.cli.observe.events import SENTENCES
-from zcluster.status import judge
 
 pytestmark = pytest.mark.medium
 
@@ -22,7 +22,7 @@ PACKAGE = Path(zcluster.__file__).parent
 RECORDERS = {
     "": (r"events\.record(_first)?", 1),
     "admin/faults.py": (r"self\._record", 0),
-    "archive/": (r".*host\.record", 0),
+    "admin/archive/": (r".*host\.record", 0),
     "chaos/": (r"self\._tell", 0),
     "node/": (r"(self|.*recorder)\.record|.*loop\.report", 0),
     "supervisor/": (r".*\._?note(_failure)?", 0),

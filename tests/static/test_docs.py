@@ -159,7 +159,4 @@ def test_each_step_of_a_submit_is_in_the_module_that_it_names() -> None:
     steps = re.findall(r"^    (\w+)\.(\w+) +(\w+\.\w+) ", (PACKAGE / "tasks" / "__init__.py").read_text(), re.MULTILINE)
     assert len(steps) > 10
     for package, module, name in steps:
-        directory = PACKAGE / "tasks" / package
-        if package == "shipping":  # it stands beside `tasks`
-            directory = PACKAGE / package
-        assert name in definitions(directory / f"{module}.py")
+        assert name in definitions(PACKAGE / "tasks" / package / f"{module}.py")

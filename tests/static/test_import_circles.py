@@ -12,7 +12,7 @@ def imports():
 
 
 @pytest.mark.parametrize(
-    "package", ["zcluster.client", "zcluster.tasks", "zcluster.shipping", "zcluster.machines", "zcluster.checker"]
+    "package", ["zcluster.client", "zcluster.tasks", "zcluster.tasks.shipping", "zcluster.machines", "zcluster.checker"]
 )
 def test_package_has_no_import_circle(imports, package):
     """In these packages, imports for type checkers count too."""

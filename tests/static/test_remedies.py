@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from tests.bin_scripts import ROOT
 
-SHIPPING = ROOT / "zcluster/shipping"
+SHIPPING = ROOT / "zcluster/tasks/shipping"
 
 
 def messages(node: ast.AST) -> Iterator[str]:

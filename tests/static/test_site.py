@@ -66,6 +66,8 @@ def test_every_package_and_loose_module_is_on_the_map_once() -> None:
     package = ROOT / "zcluster"
     names = [path.parent.name for path in package.glob("*/__init__.py")]
     names += [path.stem for path in package.glob("*.py") if path.stem != "__init__"]
+    assert len(names) <= 46, "put the new module into the package of its feature"
+    names = [name for name in names if name not in ("pool", "shipping", "status")]  # only stored pickles need these
     layers = import_from_bin("tables.layout").layers()
     assert sorted(name for layer in layers for name in layer.core + layer.others) == sorted(names)
     core = import_from_bin("tables.layout").ARCHITECTURE["core"]
@@ -77,7 +79,7 @@ def test_the_contract_of_the_core_names_every_package() -> None:
     (contract,) = [each for each in contracts if each["name"] == "the core needs no other package"]
     layers = import_from_bin("tables.layout").layers()
     core = {f"zcluster.{name}" for layer in layers for name in layer.core}
-    on_demand = {f"zcluster.{name}" for name in ("__main__", "admin", "api", "bench", "cli", "connecting", "status")}
+    on_demand = {f"zcluster.{name}" for name in ("__main__", "adapters", "admin", "api", "bench", "cli")}
     assert set(contract["source_modules"]) == core - on_demand
     assert set(contract["forbidden_modules"]) == {f"zcluster.{name}" for layer in layers for name in layer.others}
 

@@ -38,7 +38,7 @@ def test_sockets_are_made_in_one_place() -> None:
     plain = {
         "system/ports.py",
         "admin/deploying/shared_descriptors.py",
-        "platform/peers.py",
+        "host/platform/peers.py",
         "tasks/worker/runner.py",
         "tasks/worker/runner_process.py",
     }  # not ZeroMQ's
@@ -51,8 +51,8 @@ def test_sockets_are_made_in_one_place() -> None:
     assert forks == {
         "bench/processes.py",  # in a launcher that has no socket
         "cli/shared/lock_processes.py",
-        "platform/linux.py",
-        "platform/portable/exits.py",
+        "host/platform/linux.py",
+        "host/platform/portable/exits.py",
         "supervisor/children.py",  # through `system.forking`, before the supervisor has a socket
         "system/forking.py",
         "tasks/worker/fork_safety.py",
@@ -61,9 +61,9 @@ def test_sockets_are_made_in_one_place() -> None:
     }  # their children use no inherited ZeroMQ socket
     # One spawns, one uses pipes, one looks for an import's children, and the others carry a program's settings over.
     users = {name for name, what in found if what.startswith("import multiprocessing")}
-    carriers = {f"shipping/{name}.py" for name in ("description", "namespace", "pickling/multiprocessing")}
+    carriers = {f"tasks/shipping/{name}.py" for name in ("description", "namespace", "pickling/multiprocessing")}
     carriers |= {"tasks/worker/runner.py", "tasks/worker/startup.py"}
-    carriers |= {"pool/__init__.py", "pool/results.py", "pool/outcomes.py", "shipping/calls.py"}  # the pool's types
+    carriers |= {"tasks/shipping/calls.py"}  # the pool's types
     carriers |= {"executor.py", "tasks/worker/spawned.py", "tasks/worker/spawner.py"}  # `import_script`
     users = {name for name in users if not name.startswith(("multiprocessing/", "futures/"))}
     observer = "adapters/dask.py"  # it only asks whether this process is a starting worker

@@ -12,7 +12,7 @@ import pytest
 import zcluster
 from zcluster import api
 from zcluster.adapters import external
-from zcluster.connecting.systems import System, Systems
+from zcluster.adapters.systems import System, Systems
 from zcluster.tasks.client.pool import TaskPool
 from zcluster.transport import liveness
 

@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from tests.unit.cli.conftest import a_node, a_status
+from zcluster.admin.status.notebook import StatusReport, cluster_form, status_form
+from zcluster.admin.status.plain import plain
+from zcluster.admin.status.records import Down
 from zcluster.base.problems import Problem
+from zcluster.base.text.notebook import Live, client_form, future_form
 from zcluster.errors import InvalidInput, NotRunning, NotSupported
-from zcluster.status.notebook import StatusReport, cluster_form, status_form
-from zcluster.status.plain import plain
-from zcluster.status.records import Down
-from zcluster.text.notebook import Live, client_form, future_form
 
 EVIL = '<img src=x onerror="alert(1)">&amp;'
 TAGS = {"div", "b", "i", "span", "code", "pre", "table", "tr", "th", "td"}

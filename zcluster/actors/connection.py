@@ -33,12 +33,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from zcluster import platform
 from zcluster.base.permissions import share
 from zcluster.base.types import NEVER
 from zcluster.client.channel import Channel
-from zcluster.guest.unfaked import os
-from zcluster.platform import peers
+from zcluster.host import platform
+from zcluster.host.guest.unfaked import os
+from zcluster.host.platform import peers
 from zcluster.transport import liveness
 
 PROTOCOL: Final = 1
@@ -75,7 +75,7 @@ class CallContext(msgspec.Struct, omit_defaults=True, gc=False):
     Attributes:
         submitted_at_ns: when the call was made and had its inputs, on the monotonic clock; 0 if that is not known.
         http: AS_JSON or AS_UPLOAD in a call of the gateway, and else empty; see `services.http_calls`.
-        trace: the carrier of the caller's span; see `zcluster.tracing`.
+        trace: the carrier of the caller's span; see `zcluster.base.tracing`.
         charsets: for the arguments of an upload that are not in UTF-8, the charset of each part.
         files: those of these arguments that have a file; see `services.upload_parts`.
         ahead_bytes: the lead of a generator that the call returns.

@@ -31,8 +31,8 @@ from zcluster.base.internals import HidesInternals
 from zcluster.base.raising import copy_error
 from zcluster.client.shield import reentered, run_users_code, shielded, shielded_with_undo
 from zcluster.errors import Closed, Unpicklable
-from zcluster.shipping import payload
 from zcluster.tasks.protocol import RETURNED
+from zcluster.tasks.shipping import payload
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:

@@ -26,17 +26,17 @@ from typing import Any, Final, NamedTuple
 from zcluster.actors import control, process
 from zcluster.config import ClusterSpec, command, load_spec
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError, TooLarge, Unpicklable, WrongType
-from zcluster.shipping import payload
-from zcluster.shipping.pickling.copies import copying
-from zcluster.shipping.pickling.futures import Futures, collecting
-from zcluster.shipping.pickling.modules import is_importable
-from zcluster.shipping.program import Program
 from zcluster.tasks.actor_hosting.files import ActorFiles, Recipe
 from zcluster.tasks.actor_hosting.records import ActorRecord
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.retirement import wait_for_output
 from zcluster.tasks.hosting import ProcessId
 from zcluster.tasks.protocol import KEYWORDS, NAME_MAX, Assignment, Options, TaskId
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.pickling.copies import copying
+from zcluster.tasks.shipping.pickling.futures import Futures, collecting
+from zcluster.tasks.shipping.pickling.modules import is_importable
+from zcluster.tasks.shipping.program import Program
 from zcluster.tasks.worker import startup
 from zcluster.transport import liveness, marks
 

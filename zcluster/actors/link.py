@@ -44,8 +44,8 @@ from zcluster.actors.pickling import Arguments, add_inputs
 from zcluster.client.shield import shielded, start_thread
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Closed, Conflict, Error, LimitReached, Timeout
-from zcluster.guest.leaving import after_last_client
-from zcluster.guest.unfaked import os
+from zcluster.host.guest.leaving import after_last_client
+from zcluster.host.guest.unfaked import os
 from zcluster.system.ask import ROUTER
 from zcluster.system.process import living
 from zcluster.system.run_files import read_run_file

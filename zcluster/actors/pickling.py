@@ -22,16 +22,16 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.client.shield import run_users_code
 from zcluster.errors import Unpicklable
-from zcluster.shipping import payload
-from zcluster.shipping.globals.references import Scattered
-from zcluster.shipping.inputs import Encoded, join
-from zcluster.shipping.pickling import arrays, classes, cloudpickle_internals, rebuild
-from zcluster.shipping.pickling.copies import copying
-from zcluster.shipping.pickling.futures import collecting
-from zcluster.shipping.pickling.pickler import VALUE, Pickler
-from zcluster.shipping.pickling.plain import Keep
 from zcluster.tasks.client.task_future import TaskFuture
 from zcluster.tasks.protocol import Buffers
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.globals.references import Scattered
+from zcluster.tasks.shipping.inputs import Encoded, join
+from zcluster.tasks.shipping.pickling import arrays, classes, cloudpickle_internals, rebuild
+from zcluster.tasks.shipping.pickling.copies import copying
+from zcluster.tasks.shipping.pickling.futures import collecting
+from zcluster.tasks.shipping.pickling.pickler import VALUE, Pickler
+from zcluster.tasks.shipping.pickling.plain import Keep
 
 _SCATTERED: Final = rebuild.find_scattered.__name__.encode()
 _class_pickles: Final[weakref.WeakKeyDictionary[type, bytes]] = weakref.WeakKeyDictionary()

@@ -14,9 +14,9 @@ from typing import Any, Final
 
 from zcluster.actors.connection import Addresses
 from zcluster.config import load_spec
-from zcluster.shipping.setup.environment import add_cluster_path
 from zcluster.tasks.actor_hosting.files import ActorFiles
 from zcluster.tasks.actor_hosting.records import address_of, socket_file_of
+from zcluster.tasks.shipping.setup.environment import add_cluster_path
 from zcluster.tasks.worker import startup
 from zcluster.transport import liveness
 

@@ -11,10 +11,10 @@ from zcluster.actors.connection import AHEAD_BYTES, AHEAD_ITEMS, Connection, Ite
 from zcluster.actors.items import wake_future
 from zcluster.actors.pickling import dump_standalone
 from zcluster.errors import Unpicklable
-from zcluster.shipping import payload
-from zcluster.shipping.setup import log_channel
 from zcluster.tasks import interrupt
 from zcluster.tasks.forks import exit_fork
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.setup import log_channel
 from zcluster.tasks.worker.runner import flush_output
 from zcluster.transport import liveness
 

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from zcluster.guest.unfaked import read_bytes
+from zcluster.host.guest.unfaked import read_bytes
 from zcluster.system.run_files import write_file
 from zcluster.tasks.actor_hosting.files import ActorFiles
 from zcluster.tasks.actor_hosting.records import RUNNING, ActorRecord

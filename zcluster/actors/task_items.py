@@ -39,11 +39,10 @@ from zcluster.actors.items import Inbox, Items, Received
 from zcluster.actors.link import process_links
 from zcluster.actors.pickling import dump_standalone
 from zcluster.actors.sender import Sender, flush_before_sending
+from zcluster.base.text.formatting import plural
 from zcluster.config import command, load_spec
 from zcluster.errors import Closed, Conflict, Error, LimitReached, NotSupported, WorkerDied, WrongType
-from zcluster.platform import peers
-from zcluster.shipping import payload
-from zcluster.shipping.calls import Outcome, failed_call, run_coroutine
+from zcluster.host.platform import peers
 from zcluster.system.ask import ask
 from zcluster.tasks import interrupt, queries
 from zcluster.tasks.client.backend import TaskBackend
@@ -51,8 +50,9 @@ from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.pool import pop_flags
 from zcluster.tasks.client.task_future import TaskFuture
 from zcluster.tasks.protocol import NAME_MAX, PYTHON, RETURNED, Options
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.calls import Outcome, failed_call, run_coroutine
 from zcluster.tasks.worker import startup
-from zcluster.text.formatting import plural
 from zcluster.transport import liveness
 
 STALL_S: Final = 10.0

@@ -7,7 +7,7 @@ from collections import deque
 from typing import Final
 
 from zcluster.actors.connection import process_channel
-from zcluster.shipping.payload import exception_texts
+from zcluster.tasks.shipping.payload import exception_texts
 from zcluster.transport import liveness
 
 LOGGER: Final = logging.getLogger("zcluster.actors")

@@ -8,12 +8,12 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from zcluster.adapters import ADAPTERS, adapter_for, needs
 from zcluster.adapters.etcd import address as etcd_address
 from zcluster.adapters.nats import address as nats_address
+from zcluster.adapters.systems import System
 from zcluster.client.kv.blocking import KV
 from zcluster.client.session import CLOSED
-from zcluster.connecting import ADAPTERS, adapter_for, needs
-from zcluster.connecting.systems import System
 from zcluster.errors import Closed, NotSupported
 from zcluster.transport import liveness
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
+from zcluster.base.text.addresses import hide_secrets
 from zcluster.errors import InvalidInput
-from zcluster.text.addresses import hide_secrets
 
 
 def check_login(address: str, separators: str) -> None:

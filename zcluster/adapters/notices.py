@@ -1,7 +1,7 @@
 """Tell a program when a task on Dask or Ray may need something that only a zcluster cluster carries over.
 
 "What does not carry over" in docs/several-hosts.md lists the differences. Each notice is given once in a process. The
-evidence comes from `zcluster.shipping`. It decides only whether there is a notice, and never how a task is sent or run.
+evidence comes from `tasks.shipping`. It decides only whether there is a notice, and never how a task is sent or run.
 
 A notice means that a task *may* be affected. Nothing tells whether a computed value of a module has changed since the
 import, so such a value gets the notice too. The checks go through the globals of the task's own modules at each submit.
@@ -32,16 +32,16 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet, finalize, getweakrefs, ref
 
 from zcluster.adapters.calls import Packed
-from zcluster.shipping.globals.variables import is_light
-from zcluster.shipping.pickling.bytecode import analyze, uses
-from zcluster.shipping.pickling.modules import goes_by_value
-from zcluster.shipping.pickling.value_types import CONTAINERS, is_frozen, own_attributes
-from zcluster.shipping.setup import own_modules, settings
-from zcluster.shipping.setup.module_state import WRAPPERS
-from zcluster.shipping.setup.replay_plan import Plan
-from zcluster.shipping.setup.scope import Scope
-from zcluster.shipping.setup.writes import MUTATORS, Writes
-from zcluster.text.notices import notify
+from zcluster.base.text.notices import notify
+from zcluster.tasks.shipping.globals.variables import is_light
+from zcluster.tasks.shipping.pickling.bytecode import analyze, uses
+from zcluster.tasks.shipping.pickling.modules import goes_by_value
+from zcluster.tasks.shipping.pickling.value_types import CONTAINERS, is_frozen, own_attributes
+from zcluster.tasks.shipping.setup import own_modules, settings
+from zcluster.tasks.shipping.setup.module_state import WRAPPERS
+from zcluster.tasks.shipping.setup.replay_plan import Plan
+from zcluster.tasks.shipping.setup.scope import Scope
+from zcluster.tasks.shipping.setup.writes import MUTATORS, Writes
 
 
 class Difference(enum.Enum):

@@ -32,9 +32,9 @@ from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from zcluster.adapters.calls import Packed, dump_failure, dump_result, unpack
 from zcluster.errors import Closed, NotSupported
-from zcluster.shipping.payload import ATOMS
 from zcluster.tasks.client.backend import TaskFuture
 from zcluster.tasks.client.inputs import Ending
+from zcluster.tasks.shipping.payload import ATOMS
 from zcluster.transport import liveness
 
 T = TypeVar("T")

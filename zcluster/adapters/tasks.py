@@ -32,13 +32,13 @@ from zcluster.adapters.results import (
     with_inputs,
 )
 from zcluster.errors import Closed, NotSupported, Unpicklable, WorkerDied
-from zcluster.platform.clock import monotonic
-from zcluster.shipping import payload
-from zcluster.shipping.basic import BasicProgram
+from zcluster.host.platform.clock import monotonic
 from zcluster.tasks.client.backend import MapRequest, TaskFuture
 from zcluster.tasks.client.chunks import Chunker
 from zcluster.tasks.client.inputs import Dependencies, Ending
 from zcluster.tasks.protocol import JOB_STORE, NO_RERUN, Options
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.basic import BasicProgram
 
 if TYPE_CHECKING:
     from zcluster.actors.backend import ActorBackend

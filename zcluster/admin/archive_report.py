@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from zcluster.admin.access import ANSWER_S, find_leader
-from zcluster.archive.writes import oldest_write_ms
+from zcluster.admin.archive.writes import oldest_write_ms
+from zcluster.admin.status.archive import ArchiveStatus
+from zcluster.admin.status.replies import NodeReply, SupervisorReply
 from zcluster.config import ClusterSpec
-from zcluster.status.archive import ArchiveStatus
-from zcluster.status.replies import NodeReply, SupervisorReply
 from zcluster.system import archive_control, archive_progress
 from zcluster.system.archive_progress import ArchiveProgress
 

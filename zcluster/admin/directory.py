@@ -16,10 +16,11 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster import config, platform
+from zcluster import config
 from zcluster.base import permissions
 from zcluster.config import ClusterSpec, NodeSpec, Settings, load_spec, make_settings, save_spec
 from zcluster.errors import Conflict, Error, InvalidInput, NoPermission, NotRunning, StorageError
+from zcluster.host import platform
 from zcluster.system import deployments, outsiders, run_files
 from zcluster.system import process as system
 from zcluster.system.ports import allocate

@@ -16,12 +16,12 @@ import msgspec
 
 from zcluster.admin.access import ANSWER_S, Access
 from zcluster.admin.inspect import ReplayedLog, replay_log
+from zcluster.admin.status.replies import NodeReply
 from zcluster.base import wire
 from zcluster.base.types import KIND_CONFIG, KIND_FRAMES, KIND_NOOP, Configuration, Entry, Index, SnapshotMeta
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Corrupt, StorageError, Timeout
-from zcluster.platform.clock import monotonic
-from zcluster.status.replies import NodeReply
+from zcluster.host.platform.clock import monotonic
 from zcluster.storage.checkpoint import list_checkpoints
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.recover import CHECKPOINTS, WAL

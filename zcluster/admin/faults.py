@@ -33,20 +33,20 @@ from msgspec.structs import replace
 
 from zcluster import config, events
 from zcluster.admin.access import Seen
+from zcluster.admin.status.network import MESSAGE_KINDS, Link, Network, explain_network, lost_text, other_kinds
+from zcluster.admin.status.replies import FaultRule
 from zcluster.base import wire
 from zcluster.base.permissions import share
 from zcluster.base.problems import ClusterStatus, Fix, text
+from zcluster.base.text.formatting import duration_text
 from zcluster.base.types import CONFIRMED_FOR, MS, NEVER, SECOND, ReplicaId
 from zcluster.config import ClusterSpec
 from zcluster.config.settings import NODES_MAX
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
-from zcluster.guest.unfaked import read_bytes
-from zcluster.platform.clock import monotonic_ns
-from zcluster.status.network import MESSAGE_KINDS, Link, Network, explain_network, lost_text, other_kinds
-from zcluster.status.replies import FaultRule
+from zcluster.host.guest.unfaked import read_bytes
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.system import run_files
 from zcluster.system.ask import ask
-from zcluster.text.formatting import duration_text
 from zcluster.transport.faults import (
     DELAY_MAX,
     HEAL,

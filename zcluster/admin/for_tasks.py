@@ -13,7 +13,7 @@ from typing import Final
 from zcluster.admin.directory import create, ephemeral_directory
 from zcluster.admin.ownership import READY_S, Ownership, open_clusters, remove_unstarted
 from zcluster.config import make_settings, socket_directory
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.system import pool_clusters
 from zcluster.system import process as system
 from zcluster.system.control import StartingSupervisor, find_supervisor, launch_supervisor

@@ -7,9 +7,9 @@ from typing import Final
 
 from zcluster import config
 from zcluster.admin.access import Control
+from zcluster.admin.status.replies import GatewayProcess
 from zcluster.errors import Degraded, Timeout
-from zcluster.platform.clock import monotonic
-from zcluster.status.replies import GatewayProcess
+from zcluster.host.platform.clock import monotonic
 from zcluster.system.deployments import GATEWAY
 
 GATEWAY_SETTINGS: Final = ("gateway_host", "gateway")

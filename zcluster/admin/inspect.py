@@ -22,13 +22,8 @@ from typing import Final, NamedTuple
 from zcluster.admin import report
 from zcluster.admin.access import Access
 from zcluster.admin.operations import ask_leader, read_status
-from zcluster.base import wire
-from zcluster.base.types import Index
-from zcluster.config import ClusterSpec, command
-from zcluster.errors import Degraded, Error
-from zcluster.platform.clock import monotonic
-from zcluster.status.digests import odd_ones
-from zcluster.status.inspection import (
+from zcluster.admin.status.digests import odd_ones
+from zcluster.admin.status.inspection import (
     CheckpointFile,
     DataFiles,
     Follower,
@@ -39,7 +34,12 @@ from zcluster.status.inspection import (
     Verification,
     Vote,
 )
-from zcluster.status.replies import FileCheck, NodeReply, RouterReply, Task
+from zcluster.admin.status.replies import FileCheck, NodeReply, RouterReply, Task
+from zcluster.base import wire
+from zcluster.base.types import Index
+from zcluster.config import ClusterSpec, command
+from zcluster.errors import Degraded, Error
+from zcluster.host.platform.clock import monotonic
 from zcluster.storage.backup_file import Progress
 from zcluster.storage.chain import Chain, assemble, newest_state
 from zcluster.storage.checkpoint import CheckpointReader, list_checkpoints

@@ -12,9 +12,9 @@ from typing import Final
 
 from zcluster import config
 from zcluster.admin.access import Access
+from zcluster.admin.status.records import Status
 from zcluster.base import wire
-from zcluster.platform.clock import monotonic
-from zcluster.status.records import Status
+from zcluster.host.platform.clock import monotonic
 from zcluster.system.ask import ask
 
 ASK_S_MIN: Final = 0.5

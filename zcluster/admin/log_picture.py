@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from zcluster.admin.entries import ENTRIES_MAX, LogEntry, NodeLog
+from zcluster.base.text.engine_words import leader_word, term_phrase, term_text, term_word
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import width
+from zcluster.base.text.svg import FONTS, MARGIN, Picture
 from zcluster.base.types import PAXOS, Index
-from zcluster.text.engine_words import leader_word, term_phrase, term_text, term_word
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import width
-from zcluster.text.svg import FONTS, MARGIN, Picture
 
 COLUMNS_MAX: Final = 16
 LABEL_CHARACTERS_MAX: Final = 10

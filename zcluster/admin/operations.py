@@ -16,23 +16,23 @@ import msgspec
 from zcluster import config, events
 from zcluster.admin import report
 from zcluster.admin.access import Access, Replies, find_leader, installed_version, listening
+from zcluster.admin.status import overview
+from zcluster.admin.status.archive import ArchiveStatus
+from zcluster.admin.status.judge import BUSY_ADVICE, judge_processes, may_have_quorum
+from zcluster.admin.status.open_problems import explain_unrestored_copy
+from zcluster.admin.status.records import DEGRADED, HEALTHY, NodeStatus, ProcessStatus, Status, Usage
+from zcluster.admin.status.replies import ChildProcess, RouterReply, SupervisorReply
 from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, Fix, text
+from zcluster.base.text.formatting import duration_text
 from zcluster.config import LEAVING, ClusterSpec, load_spec
 from zcluster.errors import Degraded, Error, InvalidInput, NoQuorum, NotRunning, Timeout
-from zcluster.platform.clock import monotonic
-from zcluster.status import overview
-from zcluster.status.archive import ArchiveStatus
-from zcluster.status.judge import BUSY_ADVICE, judge_processes, may_have_quorum
-from zcluster.status.open_problems import explain_unrestored_copy
-from zcluster.status.records import DEGRADED, HEALTHY, NodeStatus, ProcessStatus, Status, Usage
-from zcluster.status.replies import ChildProcess, RouterReply, SupervisorReply
+from zcluster.host.platform.clock import monotonic
 from zcluster.system import outsiders, receipt_ledger, run_files, selectors
 from zcluster.system.ask import Connections, ask
 from zcluster.system.deployments import JOBS
 from zcluster.system.run_files import has_room
 from zcluster.system.scenario_files import why_held
-from zcluster.text.formatting import duration_text
 
 LOOK_HEALTHY_S: Final = 0.5
 VERSION_S: Final = 5.0

@@ -22,7 +22,7 @@ from typing import Final, Protocol
 
 from zcluster.config import ClusterSpec, socket_directory
 from zcluster.errors import Error, NotSupported
-from zcluster.guest.threads import keep_running
+from zcluster.host.guest.threads import keep_running
 from zcluster.system import process as system
 from zcluster.system import run_files
 from zcluster.system.cleanup import force_cleanup

@@ -14,7 +14,7 @@ from typing import Final
 from zcluster import config, events
 from zcluster.admin.access import Access
 from zcluster.errors import Conflict, NotRunning, NotSupported, Timeout
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.storage.disk import PosixDisk, storage_error
 from zcluster.storage.power_cut import cut_log
 from zcluster.storage.record import cluster_digest

@@ -18,17 +18,13 @@ import msgspec
 from zcluster import config, events
 from zcluster.admin.access import Replies, find_leader
 from zcluster.admin.faults import stored_rules
-from zcluster.base.problems import Failure
-from zcluster.base.types import Index
-from zcluster.config import LEAVING, ClusterSpec, NodeSpec
-from zcluster.consensus.quorum import accept_quorum_size, service_quorum_size
-from zcluster.status.apps import describe_consumers, describe_services
-from zcluster.status.archive import ArchiveStatus
-from zcluster.status.capacities import describe_capacities, describe_due_restarts
-from zcluster.status.digests import compare_digests
-from zcluster.status.judge import judge
-from zcluster.status.network import describe_network
-from zcluster.status.records import (
+from zcluster.admin.status.apps import describe_consumers, describe_services
+from zcluster.admin.status.archive import ArchiveStatus
+from zcluster.admin.status.capacities import describe_capacities, describe_due_restarts
+from zcluster.admin.status.digests import compare_digests
+from zcluster.admin.status.judge import judge
+from zcluster.admin.status.network import describe_network
+from zcluster.admin.status.records import (
     DeadWorker,
     Down,
     GroupStatus,
@@ -41,11 +37,15 @@ from zcluster.status.records import (
     Usage,
     WorkerStatus,
 )
-from zcluster.status.replies import ChildProcess, NodeReply, RouterReply, SupervisorReply
-from zcluster.status.shared_data import SharedData
+from zcluster.admin.status.replies import ChildProcess, NodeReply, RouterReply, SupervisorReply
+from zcluster.admin.status.shared_data import SharedData
+from zcluster.base.problems import Failure
+from zcluster.base.text.formatting import age_text
+from zcluster.base.types import Index
+from zcluster.config import LEAVING, ClusterSpec, NodeSpec
+from zcluster.consensus.quorum import accept_quorum_size, service_quorum_size
 from zcluster.system import deployments, request_counts, run_files
 from zcluster.system import process as system
-from zcluster.text.formatting import age_text
 
 if TYPE_CHECKING:
     from zcluster.jobs.model.info import QueueInfo

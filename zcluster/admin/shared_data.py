@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Final, cast
 from zcluster.adapters.nats.address import parse
 from zcluster.adapters.nats.health import server_error
 from zcluster.admin.report import Stored
+from zcluster.admin.status import overview
+from zcluster.admin.status.records import GroupStatus
+from zcluster.admin.status.shared_data import SharedData
 from zcluster.api import Client
+from zcluster.base.text.addresses import hide_secrets
 from zcluster.config import ClusterSpec
 from zcluster.errors import Error, InvalidInput
-from zcluster.status import overview
-from zcluster.status.records import GroupStatus
-from zcluster.status.shared_data import SharedData
 from zcluster.system import receipt_ledger
-from zcluster.text.addresses import hide_secrets
 
 if TYPE_CHECKING:
     from zcluster.adapters.etcd.threads import EtcdBackend

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from zcluster.admin.access import Access
 from zcluster.api import Client
 from zcluster.errors import Error
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.system import deployments
 from zcluster.system.process import Identity, Process
 from zcluster.tasks.protocol import MUST_FINISH, NO_RERUN, PROTOCOL
@@ -163,7 +163,7 @@ def _wait_for_jobs(client: Client, runner: Process, functions: Collection[str], 
 
 def _running_here(client: Client, give_up: float = math.inf) -> list[single_job.StoredJob]:
     """Return the running jobs, without those of the other hosts that share the store."""
-    from zcluster.coordination.steps import run
+    from zcluster.client.steps import run
     from zcluster.jobs.calls import single_job
 
     jobs = run(client.kv, single_job.select("running", None, None, None), give_up)

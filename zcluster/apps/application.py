@@ -16,11 +16,11 @@ from zcluster.apps.contents import Contents
 from zcluster.apps.parts import Host, Part, on_thread
 from zcluster.base.internals import HidesInternals
 from zcluster.errors import Closed
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs import execute, hooks
 from zcluster.jobs.model import definition
 from zcluster.jobs.runner.job_runner import START_S, JobRunner
 from zcluster.jobs.runner.launch import Fork
-from zcluster.platform.clock import monotonic
 from zcluster.system.deployments import GRACE_S, ConsumerReport, Declared
 
 if TYPE_CHECKING:

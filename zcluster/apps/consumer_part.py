@@ -30,21 +30,21 @@ from zcluster.apps import consuming
 from zcluster.apps.consuming import LOGGER, MemberLoop, Note
 from zcluster.apps.pace import Batch, Pace
 from zcluster.apps.parts import Host, Part, on_thread
+from zcluster.base.text.escaping import escape, escape_lines
 from zcluster.base.types import SECOND
+from zcluster.client import steps
+from zcluster.client.steps import is_outage
 from zcluster.config import ClusterSpec
-from zcluster.coordination import steps
-from zcluster.coordination.steps import is_outage
 from zcluster.errors import Closed, Conflict, Error, InvalidInput, NotRunning, NotSupported
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs import host as job_host
 from zcluster.jobs.processes import NotReady, OwnProcesses, Plan
-from zcluster.platform.clock import monotonic
-from zcluster.shipping.program import Program
 from zcluster.streams.groups import admin, blame
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.partition import backoff_s
 from zcluster.system import deployments
 from zcluster.system.deployments import ConsumerReport, Deployment
-from zcluster.text.escaping import escape, escape_lines
+from zcluster.tasks.shipping.program import Program
 
 if TYPE_CHECKING:
     from zcluster.apps.consumers import Consumer

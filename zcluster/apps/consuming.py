@@ -18,14 +18,15 @@ import msgspec
 
 from zcluster.apps.contents import find_declarations
 from zcluster.base.raising import drop_traceback
+from zcluster.base.text.escaping import escape, escape_lines
 from zcluster.base.types import SECOND
-from zcluster.coordination.steps import is_outage, run
-from zcluster.databases.connections import check_atomic_blocks, connection_care, count_atomic_blocks, keep_sessions
+from zcluster.client.steps import is_outage, run
 from zcluster.errors import Closed, Compacted, Error, InvalidInput, LeaseExpired, Timeout, Unknown, WrongType
+from zcluster.host.platform import peers
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.jobs import hooks, host
+from zcluster.jobs.databases.connections import check_atomic_blocks, connection_care, count_atomic_blocks, keep_sessions
 from zcluster.jobs.workflow import event_loop, stacks
-from zcluster.platform import peers
-from zcluster.platform.clock import monotonic_ns
 from zcluster.streams.groups import admin
 from zcluster.streams.groups.attempt import Attempt
 from zcluster.streams.groups.blame import Host, reason_of
@@ -35,7 +36,6 @@ from zcluster.streams.groups.partition import backoff_s
 from zcluster.tasks import interrupt
 from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.worker import runner_protocol as rp
-from zcluster.text.escaping import escape, escape_lines
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, NamedTuple
 
-from zcluster.text.formatting import age_text, plural, span_text
+from zcluster.base.text.formatting import age_text, plural, span_text
 
 BATCHES_KEPT: Final = 10
 LONG_S: Final = 2.0

@@ -21,7 +21,7 @@ from zcluster.errors import InvalidInput
 
 if TYPE_CHECKING:
     from zcluster.api import Client
-    from zcluster.shipping.program import Program
+    from zcluster.tasks.shipping.program import Program
 
 Kind = Literal["service", "consumer"]
 

@@ -9,7 +9,6 @@ history      the checksums by which replicas compare their logs
 pickles      the standard pickler and cloudpickle, for pickles that any process can load
 signatures   the signatures of users' functions
 raising      raising exceptions without creating reference cycles
-awaiting     users' exceptions in asyncio futures
 backoff      the pause before another attempt
 problems     the codes of problems and fixes, and their texts
 exit_codes   the exit codes of a cluster's processes
@@ -18,6 +17,8 @@ histogram    durations in fixed buckets
 owned_files  descriptions of the files that a replicated service owns
 internals    members of public classes that `help()` and the reference omit
 permissions  who may use a cluster's files
+text/        text for people: escaping, tables, sizes and pictures
+tracing/     spans for OpenTelemetry
 
 `default_cluster` has the rule for the cluster that is used if none is named.
 """

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from zcluster.guest.unfaked import os
+from zcluster.host.guest.unfaked import os
 
 DIRECTORY_VARIABLE: Final = "ZCLUSTER_DIRECTORY"
 NAME_VARIABLE: Final = "ZCLUSTER_NAME"

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from zcluster.errors import InvalidInput
-from zcluster.guest.unfaked import os
+from zcluster.host.guest.unfaked import os
 
 PRIVATE: Final = 0o700
 GROUP_READS: Final = 0o2750

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from itertools import cycle
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from zcluster.base.text.escaping import escape
 from zcluster.bench.comparison import FIGURES, figure_text, run_of
 from zcluster.bench.loops import Load, OnProgress, Result
 from zcluster.bench.placement import Placement, path_of, report_placement, shares
@@ -21,7 +22,6 @@ from zcluster.bench.report import TITLES, to_json
 from zcluster.bench.tables import fitted_table
 from zcluster.bench.workload import run_async_tasks, run_settings, run_tasks, start_runners
 from zcluster.config import BALANCERS, make_settings
-from zcluster.text.escaping import escape
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from zcluster.base.text.formatting import plural
 from zcluster.bench.intervals import CONFIDENCE, Ratio, interval_text, unpaired_ratio, verdict
 from zcluster.bench.loops import Result
 from zcluster.bench.placement import path_text
@@ -26,7 +27,6 @@ from zcluster.bench.report import TITLES, ms_text, rate_text, variant_label
 from zcluster.config import Settings, program
 from zcluster.errors import InvalidInput
 from zcluster.system.inputs import check_nesting, decode, read_limited
-from zcluster.text.formatting import plural
 
 VERSION: Final = 1
 RESULT_BYTES_MAX: Final = 64 << 20

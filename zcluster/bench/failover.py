@@ -23,7 +23,6 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 import zcluster
-from zcluster import platform
 from zcluster.bench import variants
 from zcluster.bench.loops import PAUSE_AFTER_ERROR_S, STALL_NS, Load, Result, drive
 from zcluster.bench.processes import CLIENT_MODULES, Call, Caller, OneCall, calling_once
@@ -32,6 +31,7 @@ from zcluster.bench.timeline import read_events
 from zcluster.bench.workload import KvWork, kv_operation
 from zcluster.config import Settings
 from zcluster.errors import Error
+from zcluster.host import platform
 from zcluster.system.process import open_owner, owner_text
 
 KILL: Final = "kill"

@@ -18,12 +18,12 @@ import cloudpickle
 from msgspec.structs import replace
 
 from zcluster.base.default_cluster import DIRECTORY_VARIABLE, NAME_VARIABLE
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import shorten
 from zcluster.bench.loops import UNDER_WAY_BYTES_MAX, Interrupted, Load, OnProgress, Result, drive, run_load
 from zcluster.bench.workload import run_settings, start_runners
 from zcluster.errors import Error, InvalidInput
-from zcluster.guest.leaving import open_clients
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import shorten
+from zcluster.host.guest.leaving import open_clients
 
 TRIES: Final = 3
 MESSAGE_CHARACTERS_MAX: Final = 300

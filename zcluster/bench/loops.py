@@ -34,10 +34,10 @@ from typing import Any, Final, Protocol
 
 import msgspec
 
+from zcluster.base.text.formatting import plural
 from zcluster.bench.recorder import Recorder, Summary
 from zcluster.bench.series import Series, Slice, rate_of
 from zcluster.errors import Error, InvalidInput
-from zcluster.text.formatting import plural
 
 CALLERS_MAX: Final = 100_000
 PROCESSES_MAX: Final = 256

@@ -18,8 +18,8 @@ from typing import Final, NamedTuple
 
 import psutil
 
-from zcluster.platform import affinity, allowed_processors
-from zcluster.text.formatting import plural
+from zcluster.base.text.formatting import plural
+from zcluster.host.platform import affinity, allowed_processors
 
 SECONDS_MIN: Final = 1.0
 """Processor times are rounded to 10 ms, which is too coarse for a shorter measurement."""

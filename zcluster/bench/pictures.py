@@ -6,16 +6,8 @@ from collections.abc import Mapping, Sequence
 from itertools import batched, chain, pairwise
 from typing import Final, NamedTuple
 
-from zcluster.bench.comparison import RECOVERY, RESTART, THROUGHPUT
-from zcluster.bench.failover import fault_words
-from zcluster.bench.power_cut import loss_text, total_of
-from zcluster.bench.recorder import share_of
-from zcluster.bench.report import TITLES, ms_text
-from zcluster.bench.rounds import Average, Measured, median_result
-from zcluster.bench.timeline import LASTING, Mark, Point, Timeline, widened
-from zcluster.bench.verdicts import Score, average_of, conclusion, ratio_text, scores, unit_of
-from zcluster.text.formatting import plural
-from zcluster.text.svg import (
+from zcluster.base.text.formatting import plural
+from zcluster.base.text.svg import (
     FONTS,
     LEFT,
     LINE_HEIGHT,
@@ -28,6 +20,14 @@ from zcluster.text.svg import (
     Scale,
     linear_ticks,
 )
+from zcluster.bench.comparison import RECOVERY, RESTART, THROUGHPUT
+from zcluster.bench.failover import fault_words
+from zcluster.bench.power_cut import loss_text, total_of
+from zcluster.bench.recorder import share_of
+from zcluster.bench.report import TITLES, ms_text
+from zcluster.bench.rounds import Average, Measured, median_result
+from zcluster.bench.timeline import LASTING, Mark, Point, Timeline, widened
+from zcluster.bench.verdicts import Score, average_of, conclusion, ratio_text, scores, unit_of
 
 COLOURS: Final = {
     **dict.fromkeys(("kill", "signal", "exit", "pause", "partition"), 4),

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from zcluster.base.text.svg import LEFT, LEGEND_LEFT, RIGHT, Picture, Scale, linear_ticks, ticks
 from zcluster.bench import rate_search
 from zcluster.bench.caveats import has_kept_up
 from zcluster.bench.loops import Result
 from zcluster.bench.placement import ROUTED, steps_path
 from zcluster.bench.report import TITLES
 from zcluster.bench.sweep import Curve, find_saturation, intensity, intensity_text, saturation_text, successful
-from zcluster.text.svg import LEFT, LEGEND_LEFT, RIGHT, Picture, Scale, linear_ticks, ticks
 
 PANELS: Final = {"throughput": "throughput, operations/s", "p50": "median latency, ms", "p99": "p99 latency, ms"}
 ROOM_BELOW: Final = 0.8

@@ -20,12 +20,12 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from zcluster.base.text.formatting import plural
 from zcluster.bench.loops import ANSWER_S, Load, OnProgress, Progress, drive
 from zcluster.bench.report import ms_text
 from zcluster.bench.scratch import PRIVATE_PREFIX
 from zcluster.bench.workload import FILL_BYTES, FILL_OVERHEAD_BYTES, KvWork, kv_operation
 from zcluster.errors import Error
-from zcluster.text.formatting import plural
 
 LOAD_S_MAX: Final = 30.0
 """The cut comes at most this long after the warm-up, because each write takes memory."""

@@ -7,13 +7,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from zcluster.base.text.formatting import size_text
 from zcluster.bench.loops import Load
 from zcluster.bench.scratch import KEY_BYTES, LOGGER
 from zcluster.bench.streams import StreamWork
 from zcluster.bench.workload import KvWork
 from zcluster.errors import InvalidInput
 from zcluster.machines.kv import quota
-from zcluster.text.formatting import size_text
 
 SHARE: Final = 0.8
 """Of the free room. The rest is the application's."""

@@ -9,12 +9,12 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.base.text.formatting import plural
 from zcluster.bench.intervals import factor_text
 from zcluster.bench.loops import Progress, Result
 from zcluster.bench.placement import path_of, shares
 from zcluster.bench.recorder import Summary, share_of
 from zcluster.errors import InvalidInput
-from zcluster.text.formatting import plural
 
 UNSENT_SHARE: Final = 0.1
 """The waits of unsent requests are lower bounds. Beyond this share, they cannot show that an objective was met."""

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 from typing import Any, Final
 
+from zcluster.base.text.escaping import escape
 from zcluster.bench import rate_search
 from zcluster.bench.comparison import THROUGHPUT
 from zcluster.bench.loops import Result
@@ -19,7 +20,6 @@ from zcluster.bench.report import to_json
 from zcluster.bench.rounds import Measured
 from zcluster.bench.sweep import Curve, intensity
 from zcluster.bench.verdicts import Score, common_rounds, scores
-from zcluster.text.escaping import escape
 
 Row = dict[str, Any]
 WITH_UNITS: Final = {

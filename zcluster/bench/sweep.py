@@ -27,6 +27,7 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.base.text.formatting import plural, width
 from zcluster.bench import balancing, variants
 from zcluster.bench.caveats import caveats_of
 from zcluster.bench.loops import Load, OnProgress, Result
@@ -37,7 +38,6 @@ from zcluster.bench.rounds import median_result
 from zcluster.bench.timeline import read_events
 from zcluster.bench.variants import OwnTasks, Variant, Work
 from zcluster.bench.workload import run_async_tasks, start_runners, task_settings
-from zcluster.text.formatting import plural, width
 
 GROWTH_MIN: Final = 1.05
 """A step counts as growth if it exceeds the best throughput so far by this factor. Less may be noise."""

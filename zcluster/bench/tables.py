@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import plain_table, width
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import plain_table, width
 
 
 def fitted_table(

@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from zcluster.base.text.svg import markup
 from zcluster.checker.history import Operation
 from zcluster.checker.verdict import Window, explanation, span_text
-from zcluster.text.svg import markup
 
 CHARACTER: Final = 7.3
 """Width of a character of the labels' font, px."""

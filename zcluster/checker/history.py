@@ -58,7 +58,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, Protocol, TextIO, cast, overload
 
 from zcluster.errors import Busy, InvalidInput, NoQuorum, NotSupported
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host.platform.clock import monotonic_ns
 
 if TYPE_CHECKING:
     from zcluster.client.requests import Strong

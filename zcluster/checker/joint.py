@@ -39,7 +39,7 @@ from typing import Final, NamedTuple
 from zcluster.checker.history import Operation
 from zcluster.checker.linearize import OutOfTime, SearchResult, in_time
 from zcluster.checker.timeline import NEVER, Path
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 
 
 class Special(Enum):

@@ -74,7 +74,7 @@ from zcluster.checker.timeline import (
     Step,
     Timeline,
 )
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 
 _CLOCK_EVERY: Final = 64
 _STUCK_KEPT: Final = 200

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import plain_table
 from zcluster.checker.draw import draw_lanes
 from zcluster.checker.verdict import Window, explanation, span_text
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import plain_table
 
 PICTURE_COLUMNS_MAX: Final = 120
 """A wider picture is left out; the table has the same facts."""

@@ -24,14 +24,14 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import Final, Literal
 
+from zcluster.base.text.formatting import nanoseconds_text, shorten
 from zcluster.checker.history import Comparison, KeyRange, Operation, by_component
 from zcluster.checker.joint import JointSearch, is_odd_number
 from zcluster.checker.linearize import OutOfTime, Search, SearchResult
 from zcluster.checker.prefixes import expand_prefixes
 from zcluster.checker.revisions import Contradiction, find_contradiction
 from zcluster.checker.timeline import NEVER, before_increment
-from zcluster.platform.clock import monotonic
-from zcluster.text.formatting import nanoseconds_text, shorten
+from zcluster.host.platform.clock import monotonic
 
 Result = Literal["linearizable", "not_linearizable", "undecided"]
 SHRINK_S_MAX: Final = 20.0

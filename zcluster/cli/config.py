@@ -183,7 +183,7 @@ def _outcome(name: str, value: Any, change: Change) -> str:
 def _warn_of_little_room(app: App, cluster: Cluster, name: str) -> None:
     """Warn if a capacity that the setting `name` limits is already nearly or fully used."""
     from zcluster.admin.operations import read_status
-    from zcluster.status.capacities import NEAR_PERCENT
+    from zcluster.admin.status.capacities import NEAR_PERCENT
 
     for capacity in read_status(cluster, measured=False).capacities:
         if capacity.setting == name and capacity.percent >= NEAR_PERCENT:

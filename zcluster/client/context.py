@@ -14,7 +14,7 @@ from typing import Final
 import zmq
 
 from zcluster.errors import LimitReached
-from zcluster.guest.leaving import after_last_client
+from zcluster.host.guest.leaving import after_last_client
 from zcluster.transport.limits import CONNECTION_DESCRIPTORS, check_descriptors
 from zcluster.transport.sockets import MESSAGE_BYTES_MAX, Security, made_sockets, make_socket, open_context
 

@@ -28,7 +28,7 @@ from zcluster.client.requests import AtReplica, Consistency, Op, Ops, consistenc
 from zcluster.client.session import ClientSession, LogMessage
 from zcluster.client.socket_set import SocketSet
 from zcluster.config import ClusterSpec
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.transport import liveness
 
 TURN_OPS: Final = 128

@@ -77,9 +77,9 @@ from types import FrameType
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from zcluster.errors import Conflict
-from zcluster.guest import modules
-from zcluster.guest.leaving import after_last_client
-from zcluster.platform.clock import monotonic
+from zcluster.host.guest import modules
+from zcluster.host.guest.leaving import after_last_client
+from zcluster.host.platform.clock import monotonic
 
 F = TypeVar("F", bound=Callable[..., Any])
 SignalHandler = Callable[[int, FrameType | None], Any]

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable
 
 from zcluster.base.types import NEVER, Nanoseconds
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host.platform.clock import monotonic_ns
 
 
 class Waiter:

@@ -3,7 +3,7 @@
     $ZCLUSTER_HOME/<name>/            mode 0700; default home: $XDG_STATE_HOME/zcluster or ~/.local/state/zcluster
         cluster.json                  `ClusterSpec`: written at creation, replaced atomically when it changes
         deployments.json              the deployed job modules, if any (see zcluster.system.deployments)
-        archive-servers.json          the server of an archive in S3 (see zcluster.archive.place)
+        archive-servers.json          the server of an archive in S3 (see zcluster.admin.archive.place)
         lock                          held (flock) by the supervisor
         keys/                         CURVE keys (tcp only), and the addresses of shared data (`up --kv`)
         run/<process>.json            one run file for each running process

@@ -7,13 +7,13 @@ from pathlib import Path, PosixPath
 
 import msgspec
 
-from zcluster import platform
 from zcluster.base.permissions import owner_of, share, user_name
 from zcluster.config.names import CLUSTER_NAME, INNER_SOCKETS, command, home, place_of, program, socket_directories
 from zcluster.config.settings import Settings, from_stored, to_stored
 from zcluster.config.spec import SHARED_DATA_FORMAT, ClusterSpec
 from zcluster.errors import FormatTooNew, InvalidInput, NoPermission, NotRunning
-from zcluster.guest.unfaked import open, os, read_bytes
+from zcluster.host import platform
+from zcluster.host.guest.unfaked import open, os, read_bytes
 
 
 def is_saved(spec: ClusterSpec) -> bool:

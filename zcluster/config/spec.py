@@ -6,10 +6,10 @@ from typing import Final
 
 import msgspec
 
+from zcluster.base.text import engine_words as words
 from zcluster.config.names import command, ipc_endpoint
 from zcluster.config.settings import REPLAYED_LIMITS, Settings
 from zcluster.errors import InvalidInput, NotRunning
-from zcluster.text import engine_words as words
 
 FORMAT: Final = 1
 SHARED_DATA_FORMAT: Final = 2

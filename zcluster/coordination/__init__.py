@@ -11,9 +11,8 @@ order), `line` (one client's waiters), `acquiring` (timeouts and outages), `hold
 task that monitors them), `claims` (one caller's hold on a lock), `any_thread` (a hold that belongs to the lock object
 instead of one thread), and `locks` and `aio` (the public classes).
 
-Other packages use `steps` too, to write a call once for threads and event loops. The remaining modules are `owners`
-(who holds a lock), `merging` (combining concurrent pipelines into one request), `values` (pickling stored values),
-`arguments` (checks) and `trend` (whether a backlog shrinks).
+The remaining modules are `owners` (who holds a lock), `merging` (combining concurrent pipelines into one request),
+`values` (pickling stored values), `arguments` (checks) and `trend` (whether a backlog shrinks).
 """
 
 from typing import TYPE_CHECKING

@@ -11,12 +11,12 @@ from typing import Any, Final
 
 from zcluster.client.log import LOGGER
 from zcluster.client.shield import run_users_code
+from zcluster.client.steps import CALL_S_MIN, POLL_S, Change, Sleep, Steps, is_outage, retrying
 from zcluster.coordination.line import Line
 from zcluster.coordination.merging import UnderWay
 from zcluster.coordination.queue import Claim, Entry, Queue, Ticket
-from zcluster.coordination.steps import CALL_S_MIN, POLL_S, Change, Sleep, Steps, is_outage, retrying
 from zcluster.errors import Closed, Error, LeaseExpired, Timeout, Unknown
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 
 SHORT_LINE: Final = 32
 """In a line up to this length, each waiter whose time is up asks the store itself."""

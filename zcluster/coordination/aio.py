@@ -11,10 +11,10 @@ from types import TracebackType
 from typing import Any, Literal, cast, overload
 
 from zcluster.client.requests import text
+from zcluster.client.steps import next_state, run_async
 from zcluster.coordination.arguments import HasKV
 from zcluster.coordination.claims import AsyncHolder, check_kind, holder_name
 from zcluster.coordination.queue import Queue, ReadWriteQueue, SemaphoreQueue, leader
-from zcluster.coordination.steps import next_state, run_async
 from zcluster.errors import LeaseExpired
 
 

@@ -12,8 +12,8 @@ import time
 from typing import Any
 
 from zcluster.client.shield import interruptible
-from zcluster.coordination.steps import POLL_S
-from zcluster.platform.clock import monotonic
+from zcluster.client.steps import POLL_S
+from zcluster.host.platform.clock import monotonic
 
 
 class ObjectOwner:

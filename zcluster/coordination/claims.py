@@ -15,14 +15,14 @@ from zcluster.client.kv.lease import ttl_ms
 from zcluster.client.kv.operations import checked_revision
 from zcluster.client.requests import text
 from zcluster.client.shield import ThreadWakeup, reentered, shielded
+from zcluster.client.steps import Steps, run, run_async
 from zcluster.coordination.acquiring import Acquisition, Taken, describe_holders
 from zcluster.coordination.arguments import HasKV, check_blocking, check_callback, check_client, checked_timeout
 from zcluster.coordination.holdings import Holding, Holdings, holdings_of
 from zcluster.coordination.owners import Owner, calling_task, calling_thread
 from zcluster.coordination.queue import Entry, Queue, SemaphoreQueue
-from zcluster.coordination.steps import Steps, run, run_async
 from zcluster.errors import Closed, Conflict, Error, LeaseExpired, Timeout
-from zcluster.platform.clock import monotonic, monotonic_ns
+from zcluster.host.platform.clock import monotonic, monotonic_ns
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:

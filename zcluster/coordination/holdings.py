@@ -15,12 +15,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from zcluster.client.log import LOGGER
-from zcluster.coordination.acquiring import revoke
-from zcluster.coordination.line import Line
-from zcluster.coordination.merging import Merger
-from zcluster.coordination.owners import Owner, calling_task, calling_thread, has_ended
-from zcluster.coordination.queue import BATCH_KEYS, Claim, Queue, in_order
-from zcluster.coordination.steps import (
+from zcluster.client.steps import (
     CALL_S,
     POLL_S,
     Change,
@@ -31,8 +26,13 @@ from zcluster.coordination.steps import (
     run,
     run_async,
 )
+from zcluster.coordination.acquiring import revoke
+from zcluster.coordination.line import Line
+from zcluster.coordination.merging import Merger
+from zcluster.coordination.owners import Owner, calling_task, calling_thread, has_ended
+from zcluster.coordination.queue import BATCH_KEYS, Claim, Queue, in_order
 from zcluster.errors import Closed, Error
-from zcluster.platform.clock import monotonic, monotonic_ns
+from zcluster.host.platform.clock import monotonic, monotonic_ns
 from zcluster.transport import liveness
 
 ROUND_S: Final = 0.05

@@ -22,9 +22,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
+from zcluster.client.steps import run
 from zcluster.config import Settings
 from zcluster.coordination.queue import Entry, in_order, path
-from zcluster.coordination.steps import run
 from zcluster.errors import Error
 
 CLOSE_S: Final = 2.0

@@ -9,13 +9,13 @@ from typing import Any, Literal, overload
 
 from zcluster.client.requests import text
 from zcluster.client.shield import shielded, shielded_with_undo
+from zcluster.client.steps import next_state, run
 from zcluster.coordination.any_thread import ObjectOwner
 from zcluster.coordination.arguments import HasKV
 from zcluster.coordination.claims import Holder, check_kind, holder_name
 from zcluster.coordination.holdings import Holding
 from zcluster.coordination.owners import Owner
 from zcluster.coordination.queue import Queue, ReadWriteQueue, SemaphoreQueue, leader
-from zcluster.coordination.steps import next_state, run
 from zcluster.errors import Conflict, LeaseExpired, Timeout
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final
 
-from zcluster.coordination.steps import CALL_S
+from zcluster.client.steps import CALL_S
 from zcluster.errors import Unknown
 
 BATCH_OPS: Final = 96

@@ -35,7 +35,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.base.raising import copy_error
 from zcluster.client.requests import text
-from zcluster.coordination.steps import CALL_S_MIN, Change, EitherKV, Steps, current_revision
+from zcluster.client.steps import CALL_S_MIN, Change, EitherKV, Steps, current_revision
 from zcluster.errors import InvalidInput, LeaseExpired, TooLarge
 
 PAGE_KEYS: Final = 4

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING
 
 from zcluster.client.requests import text
 from zcluster.client.shield import shielded
+from zcluster.client.steps import Steps, next_state, run
 from zcluster.coordination.arguments import HasKV, check_client
 from zcluster.coordination.instances import Instance
 from zcluster.coordination.queue import path
 from zcluster.coordination.registry import Record
-from zcluster.coordination.steps import Steps, next_state, run
 
 if TYPE_CHECKING:
     from zcluster.api import Client

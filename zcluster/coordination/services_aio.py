@@ -9,10 +9,10 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, Self
 
+from zcluster.client.steps import next_state, run_async
 from zcluster.coordination.arguments import HasKV
 from zcluster.coordination.queue import path
 from zcluster.coordination.services import Registration, read_instances
-from zcluster.coordination.steps import next_state, run_async
 from zcluster.errors import Error, InvalidInput
 
 

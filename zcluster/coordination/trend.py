@@ -7,7 +7,7 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from zcluster.coordination.steps import Sleep, Steps
+from zcluster.client.steps import Sleep, Steps
 from zcluster.errors import InvalidInput
 
 Direction = Literal["caught up", "catching up", "steady", "falling behind", "no progress"]

@@ -19,14 +19,14 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, cast
 from zcluster.client.shield import shielded, start_thread
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed, Error, Unpicklable
-from zcluster.shipping import payload
 from zcluster.tasks.client.cluster import ClusterTaskBackend
 from zcluster.tasks.client.futures import ClusterFuture, cancel_calls
 from zcluster.tasks.client.task_future import PENDING, TaskFuture, standard_traceback
 from zcluster.tasks.protocol import ENDED, RAISED, RETURNED, Buffers
+from zcluster.tasks.shipping import payload
 
 if TYPE_CHECKING:
-    from zcluster.shipping.basic import BasicProgram
+    from zcluster.tasks.shipping.basic import BasicProgram
     from zcluster.tasks.worker.spawner import Spawner
 
 T = TypeVar("T")

@@ -10,11 +10,11 @@ from multiprocessing.context import BaseContext
 from operator import index
 from typing import TYPE_CHECKING, Any
 
+from zcluster.base.text.notices import notify
 from zcluster.errors import NotSupported
 from zcluster.executor import Executor, _Resources
-from zcluster.pool.private import PrivateCluster, layout, take_cluster
+from zcluster.multiprocessing._pool.private import PrivateCluster, layout, take_cluster
 from zcluster.tasks.worker import startup
-from zcluster.text.notices import notify
 
 if TYPE_CHECKING:
     from zcluster.admin.for_tasks import TaskCluster

@@ -9,13 +9,13 @@ import logging
 import sys
 
 from zcluster.api import Client
+from zcluster.base.text.log_records import stderr_handler
 from zcluster.config import gateway_url, load_spec
 from zcluster.errors import Error
 from zcluster.gateway import SERVER_PACKAGES, require_packages
 from zcluster.system import log_streams
 from zcluster.system.deployments import GATEWAY, Report, Reporter, write_report
 from zcluster.system.entry import check_arguments, show_name
-from zcluster.text.log_records import stderr_handler
 from zcluster.transport.liveness import exit_with_owner
 
 LOGGER = logging.getLogger("zcluster.gateway")

@@ -18,7 +18,7 @@ from typing import Final
 
 from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.kv.transaction import AsyncTransaction, TransactionResult
-from zcluster.coordination.steps import CALL_S
+from zcluster.client.steps import CALL_S
 from zcluster.errors import Closed, Error, Timeout, TooLarge
 from zcluster.gateway import tokens
 from zcluster.gateway.budget import Budget

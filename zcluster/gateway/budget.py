@@ -19,11 +19,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from zcluster.api import AsyncClient
+from zcluster.client.steps import CALL_S
 from zcluster.config import Settings, load_spec
-from zcluster.coordination.steps import CALL_S
 from zcluster.errors import Error, LimitReached, Timeout, Unknown
 from zcluster.gateway.memory import BODIES_MAX, Memory
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.services.http_calls import JSON_BYTES_MAX
 from zcluster.system import receipt_ledger
 from zcluster.system.ask import ask_status

@@ -30,7 +30,7 @@ from zcluster.gateway.memory import SMALL_BYTES
 from zcluster.gateway.observing import note_failure
 from zcluster.gateway.problems import Problem, problem_of
 from zcluster.gateway.sending import send_counted, send_message, send_piece
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 
 HEARTBEAT_S: Final = 20.0
 """An idle source yields at this interval, so that proxies keep the connection and a dead reader is noticed."""

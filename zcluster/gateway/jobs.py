@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Meta
 from starlette.responses import Response
 
-from zcluster.coordination.steps import Steps, run_async
+from zcluster.client.steps import Steps, run_async
 from zcluster.errors import Conflict, LimitReached, Timeout, UnknownJob, WrongType
 from zcluster.gateway import receipts
 from zcluster.gateway.admission import Caller, forbidden

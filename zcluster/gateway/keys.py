@@ -13,7 +13,7 @@ from starlette.responses import Response
 from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.kv.operations import list_page, take_page
 from zcluster.client.kv.watch import AsyncWatch, Change
-from zcluster.coordination.steps import CALL_S
+from zcluster.client.steps import CALL_S
 from zcluster.errors import Compacted, Timeout
 from zcluster.gateway import batches, receipts, transactions
 from zcluster.gateway.admission import forbidden
@@ -24,7 +24,7 @@ from zcluster.gateway.problems import Problem, invalid
 from zcluster.gateway.tokens import RESERVED, Rights
 from zcluster.gateway.transactions import Applied, Plan
 from zcluster.gateway.values import Input, value_fields
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 
 PAGE_BYTES: Final = 1 << 20
 Limit = Annotated[int, Meta(ge=1, le=10_000)]

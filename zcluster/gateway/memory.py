@@ -33,7 +33,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, TypeVar
 
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 
 T = TypeVar("T")
 LOGGER: Final = logging.getLogger("zcluster.gateway")

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Final
 
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from zcluster import tracing
+from zcluster.base import tracing
 from zcluster.base.histogram import Histogram
 from zcluster.gateway.problems import Problem
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.system import request_counts
 from zcluster.system.request_counts import RequestCount
 
 if TYPE_CHECKING:
-    from zcluster.tracing.spans import Span
+    from zcluster.base.tracing.spans import Span
 
 ROUTE: Final = "zcluster.route"
 """The key under which the application notes the path of a request's route in its scope."""

@@ -32,7 +32,7 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.client.kv.transaction import AsyncTransaction, TransactionResult
-from zcluster.coordination.steps import CALL_S, Steps, run_async
+from zcluster.client.steps import CALL_S, Steps, run_async
 from zcluster.errors import Error, LimitReached, TooLarge, Unknown
 from zcluster.gateway.admission import Caller, commit_for
 from zcluster.gateway.budget import SHARE, SHARE_FOR_DELETES, Allowance

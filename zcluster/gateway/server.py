@@ -15,8 +15,8 @@ import uvicorn
 from starlette.types import Scope
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
-from zcluster import tracing
 from zcluster.api import Client
+from zcluster.base import tracing
 from zcluster.errors import Conflict
 from zcluster.gateway.application import Gateway
 from zcluster.gateway.exchange import HAS_ARRIVED

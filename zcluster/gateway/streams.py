@@ -15,7 +15,7 @@ from msgspec import UNSET, Meta, UnsetType
 from starlette.responses import Response
 
 from zcluster.base.media_types import acceptance
-from zcluster.coordination.steps import POLL_S, Steps, is_outage, run_async
+from zcluster.client.steps import POLL_S, Steps, is_outage, run_async
 from zcluster.errors import Error
 from zcluster.gateway import batches, receipts, transactions
 from zcluster.gateway.events import CHUNK_BYTES, event, next_heartbeat, position, send_events
@@ -25,9 +25,9 @@ from zcluster.gateway.operations import AppendRecords, Natural, NewRecord
 from zcluster.gateway.problems import invalid
 from zcluster.gateway.transactions import Plan
 from zcluster.gateway.values import Input, value_fields
+from zcluster.host.platform.clock import monotonic
 from zcluster.machines.streams.jumps import Bookmark, Jumps
 from zcluster.machines.streams.records import NO_STREAM, Page, Record
-from zcluster.platform.clock import monotonic
 from zcluster.streams.aio import AsyncStream
 from zcluster.streams.cluster import ClusterStreams
 from zcluster.streams.handle import WAIT_S, lost_position

@@ -25,7 +25,7 @@ import msgspec
 from zcluster.api import AsyncClient
 from zcluster.client.kv.operations import Versioned
 from zcluster.client.kv.transaction import AsyncTransaction
-from zcluster.coordination.steps import CALL_S, POLL_S
+from zcluster.client.steps import CALL_S, POLL_S
 from zcluster.errors import Busy, Conflict, Error, InvalidInput, LimitReached, TooLarge
 from zcluster.gateway import receipts
 from zcluster.gateway.admission import Caller, commit_for
@@ -44,7 +44,7 @@ from zcluster.gateway.operations import (
 from zcluster.gateway.problems import Problem, problem_of
 from zcluster.gateway.receipt_format import Refusal, fill_revisions
 from zcluster.gateway.receipts import ReceiptSlot
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 
 PREDICTIONS_MAX: Final = 5
 

@@ -45,7 +45,8 @@ There are five parts. Each part imports only the parts that are listed before it
 
 Services and consumers share five modules of this folder: `values` and `packing` (arguments and results), `options`
 (checks), `processes` (a program's own processes) and `hooks` (`on_start` and `around`). `difference`, `restoring`,
-`schemas` and `field_names` are helpers of `values`.
+`schemas` and `field_names` are helpers of `values`. They also share `databases/`, the support for a program's SQL
+databases.
 
 Four modules must stay in this folder, because stored values and running job runners refer to their import paths:
 `execute` (the task that runs a job), `host` (the task that runs in a job runner's own process), `retries` (`Retry` and

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster.guest import fakes
+from zcluster.host.guest import fakes
 
 ATOMS: Final = frozenset({type(None), bool, int, float, str, bytes})
 

@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from zcluster.host.platform import peers
 from zcluster.jobs import execute
 from zcluster.jobs.execute import JobTask, job_task
 from zcluster.jobs.model import records
 from zcluster.jobs.workflow import event_loop, retiring, stacks
-from zcluster.platform import peers
 from zcluster.tasks import interrupt
 from zcluster.tasks.worker import runner_protocol as rp
 

@@ -24,7 +24,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster.guest import fakes
+from zcluster.host.guest import fakes
 from zcluster.jobs.difference import ATOMS, is_model, model_fields, parts
 from zcluster.jobs.schemas import validator_for
 

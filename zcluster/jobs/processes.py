@@ -25,18 +25,18 @@ from typing import Final, NamedTuple
 from zcluster.base.types import MS, NEVER, SECOND, Nanoseconds
 from zcluster.config import ClusterSpec
 from zcluster.errors import Error, OverMemory, TaskTimeout, WorkerDied
+from zcluster.host.platform import Wakeup, peers
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.jobs import host
 from zcluster.jobs.execute import has_leaked
 from zcluster.jobs.workflow import retiring, stacks
 from zcluster.jobs.workflow.journal import LOGGER
-from zcluster.platform import Wakeup, peers
-from zcluster.platform.clock import monotonic_ns
-from zcluster.shipping.program import Program
 from zcluster.tasks import interrupt
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.backend import TaskFuture
 from zcluster.tasks.client.printing import show_output
 from zcluster.tasks.running import RunningTask
+from zcluster.tasks.shipping.program import Program
 from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.tasks.worker import zygote
 from zcluster.tasks.worker.custody import HeldTask

@@ -12,9 +12,9 @@ import sys
 from collections.abc import Iterable, Iterator, Sized
 from typing import Any, Final
 
-from zcluster.platform.clock import monotonic
-from zcluster.shipping.payload import ATOMS
+from zcluster.host.platform.clock import monotonic
 from zcluster.tasks.client.chunks import size_for_duration
+from zcluster.tasks.shipping.payload import ATOMS
 
 TASK_S: Final = 0.5
 BATCH_BYTES_MAX: Final = 8 << 20

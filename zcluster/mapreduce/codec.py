@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from zcluster.base.pickles import dump_by_name
 from zcluster.errors import NotSupported, Unpicklable
-from zcluster.shipping.payload import BY_NAME
+from zcluster.tasks.shipping.payload import BY_NAME
 
 Classes = Mapping[bytes, type]
 

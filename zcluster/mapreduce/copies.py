@@ -18,9 +18,9 @@ from functools import partial
 from types import MethodType
 from typing import Any, Final, NamedTuple, TypeVar
 
-from zcluster.shipping.pickling.generators import is_generator
-from zcluster.shipping.pickling.plain import Evaluated
-from zcluster.text.notices import notify
+from zcluster.base.text.notices import notify
+from zcluster.tasks.shipping.pickling.generators import is_generator
+from zcluster.tasks.shipping.pickling.plain import Evaluated
 
 T = TypeVar("T")
 
@@ -123,7 +123,7 @@ class Observer:
 
 def _generators_in(functions: tuple[Any, ...]) -> list[Any]:
     """Return the random generators in the pickle of the functions. That leaves out those of their globals."""
-    from zcluster.shipping.pickling.pickler import FINGERPRINT, Pickler  # slow to import
+    from zcluster.tasks.shipping.pickling.pickler import FINGERPRINT, Pickler  # slow to import
 
     found = []
 

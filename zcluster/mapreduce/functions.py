@@ -18,6 +18,7 @@ from types import GeneratorType
 from typing import Any, Final, NamedTuple
 
 from zcluster.errors import WrongType
+from zcluster.host.platform.clock import monotonic
 from zcluster.mapreduce import files, job
 from zcluster.mapreduce.batches import Batch, short_repr
 from zcluster.mapreduce.codec import Codec
@@ -29,7 +30,6 @@ from zcluster.mapreduce.job import Job, Task
 from zcluster.mapreduce.keys import encode_key
 from zcluster.mapreduce.shuffle import Records, partition_of
 from zcluster.mapreduce.text import format_line
-from zcluster.platform.clock import monotonic
 
 KEY_BYTES: Final = 320
 """The memory of a key with its record and its list, without what grows with the key's length."""

@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, BinaryIO, Final, NamedTuple, Protocol
 
-from zcluster import platform
 from zcluster.errors import StorageError
+from zcluster.host import platform
 from zcluster.mapreduce import files
 from zcluster.mapreduce.codec import Classes, Codec
 from zcluster.mapreduce.shuffle import Records, Shuffle

@@ -18,10 +18,10 @@ from contextlib import suppress
 from itertools import chain, islice, pairwise
 from typing import Any, Final, NamedTuple, Protocol
 
+from zcluster.base.text.formatting import plural
 from zcluster.errors import InvalidInput, TooLarge, WrongType
 from zcluster.mapreduce.batches import short_repr
 from zcluster.mapreduce.input_files import InputFile, find_files, local_path, snapshot
-from zcluster.text.formatting import plural
 
 PathName = str | os.PathLike[str]
 

@@ -6,12 +6,12 @@ import pickle
 from collections.abc import Iterator
 from typing import Any, Final, Self
 
+from zcluster.base.text.formatting import plural
 from zcluster.errors import Closed
 from zcluster.mapreduce.codec import Classes, Codec
 from zcluster.mapreduce.files import Extent
 from zcluster.mapreduce.groups import unpack
 from zcluster.mapreduce.scratch import Scratch
-from zcluster.text.formatting import plural
 
 IN_MEMORY_BYTES_MAX: Final = 1 << 20
 """A result of this size is read at once, so that it holds no files and no guard process."""

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from zcluster.base.text.formatting import plural
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.mapreduce.batches import short_repr
 from zcluster.mapreduce.delimited import (
@@ -33,7 +34,6 @@ from zcluster.mapreduce.delimited import (
 )
 from zcluster.mapreduce.lines import FileRange, Lines, PathName, Split, choose_files, group_ranges
 from zcluster.mapreduce.suspicions import is_labelled_total, is_like_a_footnote, is_like_totals, total_label
-from zcluster.text.formatting import plural
 
 BLOCK_CHARACTERS: Final = 256 << 10
 NEAR_END_ROWS: Final = 10

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Final
 
 from zcluster.errors import Conflict, StorageError
+from zcluster.host.platform.clock import file_time
 from zcluster.mapreduce import files
-from zcluster.platform.clock import file_time
 from zcluster.system import run_files
 from zcluster.system.mounts import IN_MEMORY, file_system
 from zcluster.transport import liveness

@@ -12,24 +12,24 @@ from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
+from zcluster.admin.status import overview
+from zcluster.admin.status.archive import ArchiveStatus
+from zcluster.admin.status.records import MethodStatus, NodeStatus, ProcessStatus, Status, WorkerStatus
+from zcluster.admin.status.replies import Durations, GatewayProcess, NodeReply, RouterReply
+from zcluster.admin.status.shared_data import SharedData
 from zcluster.api import Client
 from zcluster.base import wire
 from zcluster.base.histogram import REQUESTS_MS, TASKS_MS
+from zcluster.base.text.escaping import escape
 from zcluster.base.wire import polling
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Error, NotRunning
 from zcluster.metrics.catalog import COUNTER, HISTOGRAM, METRICS
-from zcluster.status import overview
-from zcluster.status.archive import ArchiveStatus
-from zcluster.status.records import MethodStatus, NodeStatus, ProcessStatus, Status, WorkerStatus
-from zcluster.status.replies import Durations, GatewayProcess, NodeReply, RouterReply
-from zcluster.status.shared_data import SharedData
 from zcluster.system import outsiders
 from zcluster.system.ask import ROUTER, ask
 from zcluster.system.process import read_usage
 from zcluster.tasks.queries import GetAccounts, ask_router
 from zcluster.tasks.running import read_record
-from zcluster.text.escaping import escape
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric as Family

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from zcluster.base.text.formatting import plural
 from zcluster.jobs.model import records
 from zcluster.machines.streams.records import RetentionChange
 from zcluster.moving.contents import Contents, SavedStream
 from zcluster.streams.groups import layout
-from zcluster.text.formatting import plural
 
 AGE_S_MIN: Final = 0.1
 """The shortest `max_age` that NATS takes."""

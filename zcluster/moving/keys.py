@@ -22,13 +22,13 @@ from zcluster.adapters.etcd.address import parse
 from zcluster.adapters.etcd.attempts import NOT_PERMITTED, READ, REPEATABLE
 from zcluster.adapters.etcd.threads import ThreadConnection
 from zcluster.adapters.etcd.usage import read_usage
-from zcluster.coordination.steps import run
+from zcluster.base.text.formatting import plural, size_text
+from zcluster.client.steps import run
 from zcluster.errors import Conflict, InvalidInput, LeaseExpired, LimitReached, NotSupported, TooLarge
 from zcluster.moving import mark
 from zcluster.moving.contents import Pair, Progress, batches
 from zcluster.moving.mark import Mark
 from zcluster.storage.backup_file import DIGEST_BYTES
-from zcluster.text.formatting import plural, size_text
 
 BATCH_KEYS: Final = calls.OPS_MAX - 1  # the mark takes one operation
 BATCH_BYTES: Final = 256 << 10

@@ -9,17 +9,17 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, Protocol
 
+from zcluster.adapters import ADAPTERS, check_stream_address, holds_streams, needs
 from zcluster.admin.restoring.restore import received
+from zcluster.base.text.addresses import STORE_PREFIXES
 from zcluster.client.requests import timeout_ns
 from zcluster.config import Settings
-from zcluster.connecting import ADAPTERS, check_stream_address, holds_streams, needs
 from zcluster.errors import DamagedBackup, Error, InvalidInput
 from zcluster.moving.contents import Progress, SavedStream, contents_of
 from zcluster.moving.to_etcd import EtcdMove
 from zcluster.node.backup import SeedState, from_backup
 from zcluster.storage.backup_file import Manifest, open_backup
 from zcluster.storage.disk import PosixDisk
-from zcluster.text.addresses import STORE_PREFIXES
 
 Source = str | os.PathLike[str] | BinaryIO
 

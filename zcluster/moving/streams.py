@@ -18,13 +18,13 @@ from typing import Any, Final, TypeVar
 from zcluster.adapters.nats.address import parse
 from zcluster.adapters.nats.connection import Connection
 from zcluster.adapters.nats.loading import Loader
+from zcluster.base.text.formatting import plural, size_text
 from zcluster.errors import Compacted, Conflict, LimitReached, TooLarge
+from zcluster.host.platform.clock import monotonic
 from zcluster.machines.streams.records import Record, RetentionChange, StreamInfo, time_of
 from zcluster.moving import mark
 from zcluster.moving.contents import Progress, SavedStream, batches
 from zcluster.moving.differences import retention_in_nats
-from zcluster.platform.clock import monotonic
-from zcluster.text.formatting import plural, size_text
 
 T = TypeVar("T")
 

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from zcluster.connecting import ADAPTERS, needs
+from zcluster.adapters import ADAPTERS, needs
+from zcluster.base.text.formatting import plural, size_text
 from zcluster.errors import Conflict, Error, InvalidInput, LimitReached, NotSupported
 from zcluster.moving import differences
 from zcluster.moving.contents import Contents, Progress
 from zcluster.moving.mark import Mark
 from zcluster.storage.backup_file import Manifest
-from zcluster.text.formatting import plural, size_text
 
 if TYPE_CHECKING:
     from zcluster.moving.keys import KeyCopy

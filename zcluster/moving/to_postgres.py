@@ -19,6 +19,7 @@ from zcluster.adapters.postgres.connection import Connection
 from zcluster.adapters.postgres.dumping import SchemaReader, StoredKey, StoredStream, begin, connected
 from zcluster.adapters.postgres.loading import Loader, check_writable
 from zcluster.admin.restoring.removed_tokens import tokens_in
+from zcluster.base.text.formatting import plural
 from zcluster.base.wire import OP_GET_META
 from zcluster.errors import Conflict, Error, FormatTooNew, NoPermission, NotSupported, StorageError
 from zcluster.gateway.tokens import PREFIX
@@ -30,7 +31,6 @@ from zcluster.moving.contents import Progress, SavedStream, batches, streams_of
 from zcluster.node.backup import SeedState
 from zcluster.node.first_revision import first_revision
 from zcluster.storage.backup_file import FROM_POSTGRES, Manifest
-from zcluster.text.formatting import plural
 
 BATCH_ROWS: Final = 5_000
 BATCH_BYTES: Final = 1 << 20

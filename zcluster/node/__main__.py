@@ -17,13 +17,15 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from zcluster import platform
 from zcluster.base import wire
 from zcluster.base.exit_codes import EXIT_CANNOT_WRITE, EXIT_DATA_REFUSED, EXIT_DISK_FAILED
 from zcluster.base.problems import DISK_FULL
 from zcluster.base.types import Nanoseconds
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import StorageError
+from zcluster.host import platform
+from zcluster.host.platform import Wakeup
+from zcluster.host.platform.clock_identity import clock_id
 from zcluster.node import start
 from zcluster.node.histories import Diverged
 from zcluster.node.memory import default_quota
@@ -31,8 +33,6 @@ from zcluster.node.memory_exit import MemoryExit, lacks_memory
 from zcluster.node.observe import log
 from zcluster.node.replica import NameOf, Replica
 from zcluster.node.server import Server
-from zcluster.platform import Wakeup
-from zcluster.platform.clock_identity import clock_id
 from zcluster.storage.disk import Disk, PosixDisk, is_full
 from zcluster.storage.writer import Writer
 from zcluster.system import log_streams

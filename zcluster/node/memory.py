@@ -6,7 +6,7 @@ import os
 import resource
 from typing import Final
 
-from zcluster.platform.cgroups import SELF, cgroup_limits
+from zcluster.host.platform.cgroups import SELF, cgroup_limits
 
 REPLICA_BYTES: Final = 160 << 20
 """The memory that a busy replica needs apart from its data: the interpreter, buffers, the history, a short log."""

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from zcluster.base.histogram import Histogram
 from zcluster.base.problems import history_fixes, older_copy_text, text
+from zcluster.base.text.escaping import escape_lines
 from zcluster.base.types import MS, NEVER, Nanoseconds, ReplicaId, Term
 from zcluster.config import ClusterSpec, parse_durability
 from zcluster.consensus.core import Core
@@ -26,7 +27,6 @@ from zcluster.node.replica import Replica
 from zcluster.storage.policy import LAG_MAX
 from zcluster.storage.recover import RecoveredStore
 from zcluster.storage.writer import Completion
-from zcluster.text.escaping import escape_lines
 
 SLOW_SYNC: Final[Nanoseconds] = 100 * MS
 SLOW_SYNC_PAUSE: Final[Nanoseconds] = 1000 * MS

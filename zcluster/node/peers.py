@@ -16,8 +16,8 @@ from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Configuration, Index, Nanoseconds, ReplicaId
 from zcluster.config import ClusterSpec
 from zcluster.consensus.api import AnyMessage, InstallSnapshot
+from zcluster.host.platform.clock_identity import clock_id
 from zcluster.node.stage import without_entries
-from zcluster.platform.clock_identity import clock_id
 from zcluster.transport.faults import STORED_ORDER, FaultyNetwork, decode_order, describe_faults
 from zcluster.transport.links import Envelope
 from zcluster.transport.liveness import ProcessWatch

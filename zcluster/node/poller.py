@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Collection
 from typing import Final
 
-from zcluster import platform
 from zcluster.base.types import MS, SECOND, Nanoseconds
+from zcluster.host import platform
 from zcluster.transport.sockets import Inbox
 from zcluster.transport.waiting import EVENTS_MAX, AdaptiveSpin
 

@@ -19,8 +19,8 @@ import msgspec
 
 from zcluster.base.checksum import crc32
 from zcluster.client.lookup import random_number
+from zcluster.client.steps import run
 from zcluster.coordination.queue import path
-from zcluster.coordination.steps import run
 from zcluster.errors import Conflict, InvalidInput, LimitReached, TooLarge, Unknown
 from zcluster.machines.streams.records import Page, Record
 from zcluster.objects import interrupts

@@ -10,13 +10,13 @@ from typing import Any, Final, NamedTuple, TypeVar, cast, overload
 
 from zcluster.actors.handle import BATCHED
 from zcluster.base.signatures import read_signature
+from zcluster.base.text.formatting import plural
 from zcluster.base.types import SECOND
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.jobs.options import Duration, checked_duration, checked_integer
 from zcluster.services import splitting
 from zcluster.services.responses import HTTPException
 from zcluster.tasks.interrupt import Interrupted
-from zcluster.text.formatting import plural
 
 LOGGER: Final = logging.getLogger("zcluster.services")
 

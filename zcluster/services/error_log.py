@@ -17,8 +17,8 @@ from contextlib import suppress
 from traceback import walk_tb
 from typing import Final, NamedTuple
 
+from zcluster.base.text.formatting import plural
 from zcluster.services.responses import is_refusal
-from zcluster.text.formatting import plural
 
 PERIOD_S: Final = 10.0
 PER_KIND_MAX: Final = 3

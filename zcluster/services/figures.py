@@ -26,9 +26,9 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from zcluster.base.histogram import Histogram
+from zcluster.base.text.formatting import shorten
 from zcluster.base.types import MS
 from zcluster.services.records import LATENCY_MS, CallCounts, LastError, MethodCounts, MethodFigures
-from zcluster.text.formatting import shorten
 
 UNKNOWN_METHOD: Final = "(unknown)"
 """Stands for all names that the service lacks, because callers can invent any number of them."""

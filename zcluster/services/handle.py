@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from zcluster import tracing
 from zcluster.actors.backend import ActorFuture
 from zcluster.actors.connection import CallContext
+from zcluster.base import tracing
 from zcluster.base.types import SECOND
 from zcluster.client.shield import shielded
 from zcluster.jobs.options import Duration, checked_duration, checked_name

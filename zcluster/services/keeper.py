@@ -25,10 +25,10 @@ from typing import TYPE_CHECKING, Final, Literal
 from zcluster.apps.parts import Host, Part
 from zcluster.base.backoff import backoff
 from zcluster.base.types import SECOND
-from zcluster.coordination import steps
+from zcluster.client import steps
 from zcluster.errors import Closed, Error
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs.processes import NotReady
-from zcluster.platform.clock import monotonic
 from zcluster.services import records
 from zcluster.services.backend import Blueprint, Launcher, Question, Reading, ReplicaRef
 from zcluster.services.figures import History
@@ -36,8 +36,8 @@ from zcluster.services.publishing import Publisher
 from zcluster.services.records import MethodCounts, ServiceFigures, ServiceRecord
 from zcluster.services.release import UNUSED, Usage, release_of
 from zcluster.services.scaling import Scaler
-from zcluster.shipping.payload import RemoteTraceback
 from zcluster.tasks.actor_hosting.records import replica_label
+from zcluster.tasks.shipping.payload import RemoteTraceback
 
 if TYPE_CHECKING:
     from zcluster.services.definition import Service

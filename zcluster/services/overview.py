@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from zcluster.base.text.formatting import nanoseconds_text
 from zcluster.services import records
 from zcluster.services.records import LATENCY_MS, MethodFigures, ServiceFigures, ServiceRecord
-from zcluster.text.formatting import nanoseconds_text
 
 if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV

@@ -14,8 +14,8 @@ from zcluster.tasks.client.task_future import peek_error
 
 if TYPE_CHECKING:
     from zcluster.actors.server import IncomingCall
+    from zcluster.base.tracing.spans import Span, Spans
     from zcluster.services.routing import RoutedCall
-    from zcluster.tracing.spans import Span, Spans
 
 
 def begin_in_span(spans: Spans, call: RoutedCall) -> ActorFuture[Any]:

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sized
 from collections.abc import Set as AbstractSet
 from typing import Any
 
-from zcluster.shipping.payload import ATOMS
+from zcluster.tasks.shipping.payload import ATOMS
 
 
 def by_position(returned: Any) -> list[Any] | None:

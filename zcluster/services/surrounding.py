@@ -11,7 +11,7 @@ from typing import Any
 from zcluster.actors.handle import has_async_methods
 from zcluster.errors import WrongType
 from zcluster.jobs import hooks
-from zcluster.shipping.calls import run_coroutine
+from zcluster.tasks.shipping.calls import run_coroutine
 
 Method = Callable[..., Any]
 

@@ -27,11 +27,11 @@ from typing import IO, Any, Final
 
 import msgspec
 
-from zcluster import platform
 from zcluster.base.checksum import crc32
 from zcluster.base.owned_files import OwnedFile, ReadAt, ReadFile
 from zcluster.base.types import Index, Term
 from zcluster.errors import Conflict, Corrupt, DamagedBackup, FormatTooNew, InvalidInput, StorageError
+from zcluster.host import platform
 from zcluster.storage.checkpoint import CheckpointReader
 from zcluster.storage.disk import Disk, storage_error
 from zcluster.storage.files import file_name, steps

@@ -9,7 +9,7 @@ from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Self, overload
 
 from zcluster.client.kv.pipeline import Operations, PipelineResult
-from zcluster.coordination.steps import run_async
+from zcluster.client.steps import run_async
 from zcluster.errors import NotSupported
 from zcluster.machines.streams.records import NO_STREAM, Page, Record, StreamInfo
 from zcluster.streams.arguments import Item, checked_retention

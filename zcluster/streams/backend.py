@@ -4,7 +4,7 @@
     adapters.postgres   a PostgreSQL database
     adapters.nats       NATS JetStream
 
-A backend is written once for threads and event loops. Its methods are recipes (`coordination.steps`) that yield one
+A backend is written once for threads and event loops. Its methods are recipes (`client.steps`) that yield one
 `call` for each request. An instance is bound to either a blocking or an async connection, and the matching driver
 carries its calls out. The handles check all arguments first.
 """
@@ -17,7 +17,7 @@ from datetime import datetime
 
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.client.standing import Receiver
-from zcluster.coordination.steps import Step, Steps
+from zcluster.client.steps import Step, Steps
 from zcluster.errors import NotSupported, TooLarge
 from zcluster.machines.streams.jumps import Jumps
 from zcluster.machines.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo

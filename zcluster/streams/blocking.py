@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Self, overload
 
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.client.shield import reentered, shielded_with_undo
-from zcluster.coordination.steps import run
+from zcluster.client.steps import run
 from zcluster.errors import NotSupported
 from zcluster.machines.streams.records import NO_STREAM, Page, Record, StreamInfo
 from zcluster.streams.arguments import Item, checked_retention

@@ -15,7 +15,7 @@ from zcluster.client.kv.operations import decode
 from zcluster.client.kv.pipeline import Operations, PipelineResult
 from zcluster.client.requests import OP_BYTES
 from zcluster.client.standing import Receiver
-from zcluster.coordination.steps import Step, Steps
+from zcluster.client.steps import Step, Steps
 from zcluster.errors import NotSupported, TooLarge
 from zcluster.machines.streams import operations
 from zcluster.machines.streams.blocks import decode_lone_values, decode_records, encode_payload

@@ -1,4 +1,4 @@
-"""The parts of a stream's handle and of its reader that threads and event loops share, as `coordination.steps`."""
+"""The parts of a stream's handle and of its reader that threads and event loops share, as `client.steps`."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from typing import Any, Final, Protocol, Self
 from zcluster.base.internals import HidesInternals
 from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.requests import timeout_ns
-from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
+from zcluster.client.steps import POLL_S, Sleep, Steps, is_outage
 from zcluster.errors import Busy, Closed, Compacted, Error, NoQuorum, NotSupported, Timeout, Unknown
+from zcluster.host.platform.clock import file_time, monotonic
 from zcluster.machines.streams.jumps import Bookmark, Jumps
 from zcluster.machines.streams.records import NO_STREAM, NewRecords, Page, Record
-from zcluster.platform.clock import file_time, monotonic
 from zcluster.streams.arguments import (
     Item,
     checked_expect,

@@ -21,7 +21,7 @@ import msgspec
 from zcluster import __version__, config
 from zcluster.base.types import MS, SECOND
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError
-from zcluster.release import keeping
+from zcluster.host.release import keeping
 from zcluster.supervisor.children import GONE, Child, ChildProcesses, Note
 from zcluster.system import process as system
 from zcluster.system.archive_control import is_complete

@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import sys
 
-from zcluster import config, platform
+from zcluster import config
+from zcluster.host import platform
 from zcluster.system.deployments import Deployment, Report
 from zcluster.system.process import Process
 

@@ -38,11 +38,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from zcluster import platform
 from zcluster.base.types import MS, SECOND
 from zcluster.config import ClusterSpec, load_spec, save_spec
 from zcluster.errors import Error, StorageError
-from zcluster.release.starting import share_with_children
+from zcluster.host import platform
+from zcluster.host.release.starting import share_with_children
 from zcluster.storage.disk import is_full
 from zcluster.supervisor.children import Child, ChildProcesses
 from zcluster.supervisor.handlers import RequestHandlers

@@ -14,9 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from zcluster import platform
 from zcluster.base.types import MS, NEVER, Nanoseconds
-from zcluster.platform import cgroups
+from zcluster.host import platform
+from zcluster.host.platform import cgroups
 from zcluster.supervisor.restart import Evidence
 
 SAMPLE_EVERY: Final[Nanoseconds] = 2_000 * MS

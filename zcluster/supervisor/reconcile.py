@@ -37,6 +37,7 @@ import zmq
 from zcluster import config
 from zcluster.base import wire
 from zcluster.base.problems import ChangeStep, details, steps_text, text
+from zcluster.base.text.formatting import plural
 from zcluster.base.types import MS, NEVER, SECOND, Configuration, Index, ReplicaId, Term
 from zcluster.config import LEAVING, ClusterSpec, NodeSpec, save_spec
 from zcluster.consensus.api import ConfigChange
@@ -52,7 +53,6 @@ from zcluster.system.ask import Connections
 from zcluster.system.control import CHANGE_S
 from zcluster.tasks.protocol import MUST_FINISH, NO_RERUN
 from zcluster.tasks.running import FINISH, flags_of_running, signal_runner
-from zcluster.text.formatting import plural
 from zcluster.transport.faults import STORED_ORDER
 
 ANSWER_NS: Final = 3 * SECOND

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Conflict, Error, StorageError
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.system import process as system
 from zcluster.system import run_files
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from zcluster import platform
 from zcluster.config import load_spec
 from zcluster.errors import Error
+from zcluster.host import platform
 
 
 def check_arguments(arguments: Sequence[str], usage: str) -> None:

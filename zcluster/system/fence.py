@@ -16,9 +16,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final
 
-from zcluster import platform
 from zcluster.errors import Conflict
-from zcluster.platform.clock import file_time
+from zcluster.host import platform
+from zcluster.host.platform.clock import file_time
 
 VARIABLE: Final = "ZCLUSTER_TESTS_BEGAN_NS"
 DATABASES_VARIABLE: Final = "ZCLUSTER_TESTS_DATABASES"
@@ -41,7 +41,10 @@ _WAY_OUT: Final = (
 
 def _in_django_tests() -> bool:
     """The module that knows belongs to a higher layer, so it is loaded by name, and only beside Django's test tools."""
-    return "django.test.utils" in sys.modules and import_module("zcluster.databases.connections").in_test_environment()
+    return (
+        "django.test.utils" in sys.modules
+        and import_module("zcluster.jobs.databases.connections").in_test_environment()
+    )
 
 
 def began_ns() -> int:
@@ -147,7 +150,7 @@ def check_address(address: str) -> None:
         place, name = _database_of(address)
         if f"{place}/{name}" in os.environ.get(DATABASES_VARIABLE, "").splitlines() or _is_made_by_django(name):
             return
-    from zcluster.text.addresses import hide_secrets
+    from zcluster.base.text.addresses import hide_secrets
 
     raise Conflict(
         f"a test tried to use {hide_secrets(address)}, which is not the test's database. Give the test a cluster with "

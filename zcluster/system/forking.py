@@ -24,9 +24,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
-from zcluster import platform
-from zcluster.guest import modules as kept_modules
-from zcluster.release.starting import is_snapshot_file
+from zcluster.host import platform
+from zcluster.host.guest import modules as kept_modules
+from zcluster.host.release.starting import is_snapshot_file
 from zcluster.system import process as system
 from zcluster.system.process import Process
 
@@ -36,7 +36,12 @@ FORKED_MODULES: Final = {
     "zcluster.tasks.worker": (),
 }
 """The entry points that may run in a fork, each with the modules that it would import late in its start."""
-COMMON_MODULES: Final = ("ctypes", "zcluster.platform.libc", "zcluster.transport.reactor", "zcluster.transport.sockets")
+COMMON_MODULES: Final = (
+    "ctypes",
+    "zcluster.host.platform.libc",
+    "zcluster.transport.reactor",
+    "zcluster.transport.sockets",
+)
 """Slow imports that every child needs, and that the supervisor has not made yet when it forks."""
 
 

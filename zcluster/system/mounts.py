@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from zcluster.platform import mount_table
+from zcluster.host.platform import mount_table
 
 IN_MEMORY: Final = ("tmpfs", "ramfs")
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from zcluster import config
 from zcluster.base.permissions import owner_of, user_name
 from zcluster.errors import NoPermission
-from zcluster.guest.unfaked import os
+from zcluster.host.guest.unfaked import os
 from zcluster.system import run_files
 from zcluster.system.process import living
 from zcluster.transport.marks import is_foreign

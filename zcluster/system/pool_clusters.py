@@ -13,8 +13,8 @@ from typing import Final
 from zcluster.base.default_cluster import POOL_MARK
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import Degraded, Error
-from zcluster.guest.unfaked import os, read_bytes
-from zcluster.platform.clock import monotonic
+from zcluster.host.guest.unfaked import os, read_bytes
+from zcluster.host.platform.clock import monotonic
 from zcluster.system import run_files
 from zcluster.system.node_failures import is_alive, read_failure
 

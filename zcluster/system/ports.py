@@ -7,9 +7,10 @@ import socket
 from collections.abc import Iterator
 from typing import Final
 
-from zcluster import config, platform
+from zcluster import config
 from zcluster.config import ClusterSpec
 from zcluster.errors import Error
+from zcluster.host import platform
 
 _FIRST: Final = 20_000
 

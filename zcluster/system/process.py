@@ -22,13 +22,13 @@ from typing import Final
 
 import msgspec
 
-from zcluster import platform
 from zcluster.errors import Error, InvalidInput, NotSupported
-from zcluster.guest import fakes, modules
-from zcluster.guest.unfaked import os
-from zcluster.platform import Stat
-from zcluster.platform.clock import monotonic
-from zcluster.release.starting import same_release
+from zcluster.host import platform
+from zcluster.host.guest import fakes, modules
+from zcluster.host.guest.unfaked import os
+from zcluster.host.platform import Stat
+from zcluster.host.platform.clock import monotonic
+from zcluster.host.release.starting import same_release
 from zcluster.transport import marks
 from zcluster.transport.limits import SHORTAGES, check_closable
 from zcluster.transport.liveness import works_in

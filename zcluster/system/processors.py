@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 
-from zcluster import platform
-from zcluster.platform.cgroups import SELF, cgroup_quotas
+from zcluster.host import platform
+from zcluster.host.platform.cgroups import SELF, cgroup_quotas
 
 
 def usable_processors() -> int:

@@ -7,7 +7,7 @@ from typing import Final
 
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Conflict
-from zcluster.guest.unfaked import os, read_bytes
+from zcluster.host.guest.unfaked import os, read_bytes
 
 HOLD: Final = "run/fault.{node}.hold"
 """See `transport.faults.STORED_ORDER`, which a client does not import."""

@@ -14,9 +14,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 from zcluster import config
+from zcluster.base.text import engine_words as words
 from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput, NotRunning, WrongType
-from zcluster.text import engine_words as words
 
 LEADERS = ("leader", "proposer")
 FOLLOWERS = ("followers", "acceptors")

@@ -13,10 +13,10 @@ from typing import Final
 import msgspec
 
 from zcluster import config
+from zcluster.base.text.addresses import POSTGRES_PREFIXES, STORE_PREFIXES, hide_secrets
 from zcluster.config import ClusterSpec
 from zcluster.errors import InvalidInput, NoPermission
-from zcluster.guest.unfaked import read_bytes
-from zcluster.text.addresses import POSTGRES_PREFIXES, STORE_PREFIXES, hide_secrets
+from zcluster.host.guest.unfaked import read_bytes
 
 FILE: Final = "keys/shared-data.json"
 RESTORE_KEY: Final = "zcluster/restore"

@@ -12,7 +12,7 @@ from typing import Final
 
 from zcluster.config import Settings
 from zcluster.errors import LimitReached
-from zcluster.platform import cgroups
+from zcluster.host.platform import cgroups
 from zcluster.transport.limits import count_startable_threads
 
 PROCESS_THREADS: Final = 3

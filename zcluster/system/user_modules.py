@@ -7,7 +7,7 @@ import os
 import sys
 from contextlib import suppress
 
-from zcluster.platform import PORTABLE
+from zcluster.host.platform import PORTABLE
 
 _CLIENT_MODULES = ("zcluster.api", "zcluster.tasks.client.pool", "zcluster.admin.cluster")
 

@@ -41,8 +41,8 @@ import msgspec
 
 from zcluster.base.signatures import read_signature
 from zcluster.errors import InvalidInput
-from zcluster.platform import peers
-from zcluster.release.starting import same_release
+from zcluster.host.platform import peers
+from zcluster.host.release.starting import same_release
 
 IMPORT_S: Final = 30
 MESSAGE_BYTES_MAX: Final = 1 << 20

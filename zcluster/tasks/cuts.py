@@ -40,9 +40,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from zcluster import platform
 from zcluster.base.types import SECOND, Nanoseconds
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host import platform
+from zcluster.host.platform.clock import monotonic_ns
 
 if TYPE_CHECKING:
     from zcluster.tasks.running import RunningTask

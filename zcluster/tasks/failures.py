@@ -15,8 +15,8 @@ from typing import Any, Final
 
 import msgspec
 
+from zcluster.base.text.escaping import escape, escape_lines
 from zcluster.base.types import Nanoseconds
-from zcluster.text.escaping import escape, escape_lines
 
 EXCEPTION_CHARS_MAX: Final = 300
 TRACEBACK_CHARS_MAX: Final = 8_000

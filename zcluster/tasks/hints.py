@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from zcluster.guest.unfaked import os
+from zcluster.host.guest.unfaked import os
 
 SIZE_BYTES: Final = 1024
 

@@ -20,7 +20,7 @@ from functools import partial
 from types import FrameType
 from typing import Any, Final
 
-from zcluster import platform
+from zcluster.host import platform
 
 SIGNAL: Final = platform.SPARE_SIGNAL
 GRACE_NS: Final = 1_000_000_000

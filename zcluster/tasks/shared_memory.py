@@ -18,7 +18,7 @@ from __future__ import annotations
 import mmap
 from typing import Final
 
-from zcluster import platform
+from zcluster.host import platform
 
 WORD_BYTES: Final = 8
 _BEING_WRITTEN: Final = 1 << 62

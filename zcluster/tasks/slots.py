@@ -26,8 +26,8 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from zcluster import platform
-from zcluster.guest.unfaked import os
+from zcluster.host import platform
+from zcluster.host.guest.unfaked import os
 
 BYTES_MAX: Final = 256 << 10
 ARGUMENT_SLOTS: Final = 128

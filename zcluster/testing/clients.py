@@ -15,6 +15,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
+from zcluster.adapters.systems import ClusterSystem, System, running_cluster
 from zcluster.base.types import Nanoseconds
 from zcluster.client.kv.aio import AsyncKV
 from zcluster.client.kv.backend import AsyncBackend, Backend, BaseBackend
@@ -24,7 +25,6 @@ from zcluster.client.kv.watch import AsyncWatch, Change, Feed, Watch
 from zcluster.client.requests import AtReplica, Bounded, Consistency, Op, Ops
 from zcluster.client.session import ClientSession
 from zcluster.config import ClusterSpec
-from zcluster.connecting.systems import ClusterSystem, System, running_cluster
 from zcluster.machines.kv.operations import OPERATIONS
 from zcluster.testing.recording import EVER, WATCHED, Entry, Recording
 

@@ -9,9 +9,9 @@ from typing import Final
 from zcluster.api import Client
 from zcluster.apps.application import Application
 from zcluster.apps.consumer_part import ConsumerPart
-from zcluster.platform.clock import monotonic
+from zcluster.base.text.escaping import escape_lines
+from zcluster.host.platform.clock import monotonic
 from zcluster.streams.groups.info import GroupInfo
-from zcluster.text.escaping import escape_lines
 
 POLL_S: Final = 0.02
 

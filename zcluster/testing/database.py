@@ -12,12 +12,12 @@ from urllib.parse import quote, urlencode
 
 import psycopg
 
+from zcluster.adapters import holds_streams
 from zcluster.adapters.postgres.address import parse
 from zcluster.api import connect
-from zcluster.connecting import holds_streams
-from zcluster.databases.connections import uses_django
-from zcluster.databases.statements import parameters_of
 from zcluster.errors import InvalidInput
+from zcluster.jobs.databases.connections import uses_django
+from zcluster.jobs.databases.statements import parameters_of
 from zcluster.system import fence
 
 _used: Final[list[str]] = []

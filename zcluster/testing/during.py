@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from zcluster.admin.faults import NetworkFaults, links_of_isolation, stored_rules
+from zcluster.admin.status.network import Network, describe_network
 from zcluster.chaos.run import LEFT_ALONE_S, FaultInjector, attempt
 from zcluster.chaos.schedule import LEADER, Fault, describe
 from zcluster.errors import Degraded, Error, InvalidInput
-from zcluster.status.network import Network, describe_network
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from zcluster.admin.status.overview import job_values
+from zcluster.base.text.escaping import escape, escape_lines
+from zcluster.base.text.formatting import shorten
 from zcluster.errors import Error, UnknownJob
-from zcluster.status.overview import job_values
-from zcluster.text.escaping import escape, escape_lines
-from zcluster.text.formatting import shorten
 
 if TYPE_CHECKING:
     from zcluster.api import Client

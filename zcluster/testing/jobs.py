@@ -12,6 +12,8 @@ from zcluster.apps.application import Application
 from zcluster.apps.contents import Contents, find_declarations
 from zcluster.apps.parts import Declaration, declaration_of
 from zcluster.base.internals import HidesInternals
+from zcluster.base.text.escaping import escape_lines
+from zcluster.base.text.formatting import plural
 from zcluster.errors import InvalidInput
 from zcluster.jobs.client.blocking import Job
 from zcluster.jobs.model import definition
@@ -22,8 +24,6 @@ from zcluster.testing import BEGAN_NS
 from zcluster.testing.cluster import ClusterUnderTest, as_default
 from zcluster.testing.consumers import ConsumersUnderTest
 from zcluster.testing.job_report import describe_jobs, jobs_text
-from zcluster.text.escaping import escape_lines
-from zcluster.text.formatting import plural
 
 
 def _sort_sources(

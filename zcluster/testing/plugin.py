@@ -41,7 +41,7 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError(f"{PROTECT} takes true or false") from None
     PROTECT_SETTINGS.append(None if protects == "" else bool(protects))
     if protects is False:
-        from zcluster.databases import redirection
+        from zcluster.jobs.databases import redirection
 
         redirection.unprotected.add(config)
         config.add_cleanup(lambda: redirection.unprotected.discard(config))
@@ -79,7 +79,7 @@ def _isolation(item: pytest.Item, *, has_cluster: bool = False) -> AbstractConte
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Note the modules' objects before any test patches them. Warn if an import has opened a developer's cluster."""
     if any(not FIXTURES.isdisjoint(getattr(item, "fixturenames", ())) for item in session.items):
-        from zcluster.shipping.setup.own_modules import note_objects
+        from zcluster.tasks.shipping.setup.own_modules import note_objects
 
         note_objects()
     unmarked = (item for item in session.items if item.get_closest_marker(ALLOW_MARKER) is None)

@@ -7,9 +7,9 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 
-from zcluster.databases import redirection
-from zcluster.databases.connections import uses_django
 from zcluster.errors import InvalidInput
+from zcluster.jobs.databases import redirection
+from zcluster.jobs.databases.connections import uses_django
 from zcluster.testing import PROTECT_SETTINGS
 
 

@@ -48,8 +48,8 @@ from zcluster.checker.history import (
     part,
 )
 from zcluster.client.requests import Op
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.machines.kv.operations import OPERATIONS
-from zcluster.platform.clock import monotonic_ns
 from zcluster.system.process import read_environment
 from zcluster.testing.ranges import join_scans, keys_under, listed_values
 

@@ -9,6 +9,8 @@ from itertools import dropwhile
 from typing import TYPE_CHECKING, Final
 
 from zcluster.base import wire
+from zcluster.base.text.escaping import escape_lines
+from zcluster.base.text.formatting import plain_table, plural
 from zcluster.checker.history import Operation
 from zcluster.checker.text import window_lines
 from zcluster.checker.verdict import Verdict, describe, quoted
@@ -19,8 +21,6 @@ from zcluster.jobs.model.records import ROOT as JOBS_ROOT
 from zcluster.testing.job_report import jobs_text
 from zcluster.testing.ranges import join_scans
 from zcluster.testing.recording import WATCHED, Entry, history, text
-from zcluster.text.escaping import escape_lines
-from zcluster.text.formatting import plain_table, plural
 
 if TYPE_CHECKING:
     from zcluster.testing.cluster import ClusterUnderTest

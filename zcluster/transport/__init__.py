@@ -5,13 +5,15 @@
     faults      network faults that a replica injects into its own links on request
     lanes       the fast path for the reads and writes of blocking callers
     datagrams   the fast path for other small messages from and to clients
+    cached_reads/
+                reads from a client's own copies, which a table in shared memory keeps valid
     liveness    proof that another process has exited
     marks       liveness locks, which give that proof across PID namespaces
     limits      staying within the system's limits on open files and threads
     reactor     the core of an event loop: descriptors and processes, with their handlers
     waiting     spinning briefly before a loop sleeps
 
-This package does not interpret messages: consensus supplies its decoder, and the bodies of client requests are opaque.
+The routes do not interpret messages: consensus supplies its decoder, and the bodies of client requests are opaque.
 
 Replicas talk to each other over ZeroMQ alone. Their consensus messages use PUSH -> PULL pairs, because those messages
 need no routing. A message to a full or missing connection is dropped at once: consensus tolerates loss, and blocking

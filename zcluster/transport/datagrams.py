@@ -24,12 +24,12 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from typing import Final
 
-from zcluster import platform
 from zcluster.base import wire
 from zcluster.base.permissions import share
 from zcluster.base.types import MS, Nanoseconds
-from zcluster.guest.unfaked import os
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host import platform
+from zcluster.host.guest.unfaked import os
+from zcluster.host.platform.clock import monotonic_ns
 
 DATAGRAM_BYTES_MAX: Final = 64 << 10
 LARGE_BYTES_MAX: Final = 257 << 10

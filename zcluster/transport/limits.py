@@ -22,10 +22,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from zcluster import platform
 from zcluster.base.permissions import share
 from zcluster.errors import LimitReached
-from zcluster.guest.unfaked import os, read_bytes
+from zcluster.host import platform
+from zcluster.host.guest.unfaked import os, read_bytes
 from zcluster.transport import marks
 from zcluster.transport.liveness import start_ticks
 

@@ -14,8 +14,8 @@ import warnings
 from collections.abc import Callable
 from typing import Any, Final
 
-from zcluster import platform
-from zcluster.guest.unfaked import os
+from zcluster.host import platform
+from zcluster.host.guest.unfaked import os
 
 forks = 0
 """The number of forks between the process that imported this module and this process. Comparing it with an earlier

@@ -18,10 +18,10 @@ from operator import call
 from pathlib import Path
 from typing import Final
 
-from zcluster import platform
 from zcluster.base.permissions import share
-from zcluster.guest.unfaked import os
-from zcluster.platform import Life
+from zcluster.host import platform
+from zcluster.host.guest.unfaked import os
+from zcluster.host.platform import Life
 from zcluster.transport.liveness import ProcessWatch, start_ticks
 
 SUFFIX: Final = ".alive"

@@ -9,9 +9,9 @@ import select
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from zcluster import platform
 from zcluster.base.types import NEVER, SECOND, Nanoseconds
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host import platform
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.transport.waiting import AdaptiveSpin
 
 if TYPE_CHECKING:

@@ -24,11 +24,11 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import zmq
 from zmq.backend import Socket as RawSocket
 
-from zcluster import platform
 from zcluster.base.permissions import share
 from zcluster.config import ClusterSpec, command
 from zcluster.errors import Corrupt, LimitReached
-from zcluster.guest.unfaked import read_bytes
+from zcluster.host import platform
+from zcluster.host.guest.unfaked import read_bytes
 from zcluster.transport.limits import check_context
 
 if TYPE_CHECKING:

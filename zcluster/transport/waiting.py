@@ -6,8 +6,8 @@ import os
 from typing import Final
 
 from zcluster.base.types import Nanoseconds
-from zcluster.platform import Poller, allowed_processors
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host.platform import Poller, allowed_processors
+from zcluster.host.platform.clock import monotonic_ns
 
 SPIN_NS: Final = 400_000
 SOON_NS: Final = 500_000

@@ -13,11 +13,11 @@ import zcluster
 from tests.e2e.cli.commands import z, z_json
 from tests.polling import until
 from zcluster.admin.deploying.deploy import deploy
+from zcluster.admin.status import trends
 from zcluster.api import Client
 from zcluster.errors import Timeout
 from zcluster.gateway import services as gateway_services
 from zcluster.jobs.calls import overview
-from zcluster.status import trends
 from zcluster.system import module_starts
 
 WAIT_S = 120

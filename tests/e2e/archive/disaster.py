@@ -22,13 +22,13 @@ from tests.e2e.cli.commands import z
 from tests.polling import until
 from zcluster import config
 from zcluster.admin import lifecycle
+from zcluster.admin.archive.directory import MARKER
+from zcluster.admin.archive.format import base_name, head_name, log_name
+from zcluster.admin.archive.history import Moment
+from zcluster.admin.archive.reading import read_histories
+from zcluster.admin.archive.target import open_target
 from zcluster.admin.backups.archive_base import take_base
 from zcluster.admin.cluster import Cluster
-from zcluster.archive.directory import MARKER
-from zcluster.archive.format import base_name, head_name, log_name
-from zcluster.archive.history import Moment
-from zcluster.archive.reading import read_histories
-from zcluster.archive.target import open_target
 from zcluster.errors import DamagedBackup
 from zcluster.system import archive_progress
 from zcluster.system.cleanup import end_processes

@@ -13,8 +13,8 @@ from typing import NamedTuple
 import zcluster
 from tests.depth import PACE_S
 from tests.polling import until
-from zcluster.archive.history import Moment
-from zcluster.archive.replay import replayed
+from zcluster.admin.archive.history import Moment
+from zcluster.admin.archive.replay import replayed
 from zcluster.jobs.model.records import JOB
 from zcluster.machines.streams.service import Streams
 from zcluster.moving.contents import SavedStream

@@ -20,11 +20,11 @@ from tests.e2e.archive.disaster import damage_object, progress_of, running, unmo
 from tests.e2e.archive.model import TIMEOUT_S, archived_state, now_ms
 from tests.e2e.cli.commands import COMMAND, in_process, z, z_json
 from tests.polling import until
-from tests.unit.archive.recorder import Recorder
+from tests.unit.admin.archive.recorder import Recorder
 from zcluster.admin import lifecycle
+from zcluster.admin.archive.history import Moment
 from zcluster.admin.backups.archive_base import report_damage, take_base
 from zcluster.admin.cluster import Cluster
-from zcluster.archive.history import Moment
 from zcluster.errors import Degraded, InvalidInput, NotRunning, StorageError
 from zcluster.metrics.collect import collect
 from zcluster.supervisor.children import ChildProcesses
@@ -96,7 +96,7 @@ def test_lag_is_known_with_a_frozen_archiver_and_down_replaces_a_dead_one(cluste
 
 SLOW_GIT = """#!{python}
 import os, sys, time, psutil
-if "zcluster.archive" in psutil.Process().parent().cmdline() and not os.path.exists({asked!r}):
+if "zcluster.admin.archive" in psutil.Process().parent().cmdline() and not os.path.exists({asked!r}):
     os.mkdir({asked!r})
     time.sleep({seconds})
 os.execv({git!r}, sys.argv)

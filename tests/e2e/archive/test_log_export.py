@@ -10,7 +10,7 @@ import pytest
 
 import zcluster
 from zcluster import config
-from zcluster.archive.source import Source
+from zcluster.admin.archive.source import Source
 from zcluster.base import wire
 from zcluster.node.log_export import HELD_SEGMENTS
 from zcluster.system.ask import ask

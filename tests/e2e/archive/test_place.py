@@ -14,8 +14,8 @@ from tests.e2e.cli.commands import in_process
 from tests.s3_mock import BUCKET, Refusal, S3Mock
 from zcluster import config
 from zcluster.admin import directory, lifecycle
-from zcluster.archive import place
-from zcluster.archive.s3 import Server
+from zcluster.admin.archive import place
+from zcluster.admin.archive.s3 import Server
 from zcluster.errors import StorageError
 from zcluster.system import archive_progress
 from zcluster.system.archive_control import s3_variables

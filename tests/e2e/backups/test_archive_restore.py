@@ -13,8 +13,8 @@ import pytest
 import zcluster
 from tests.e2e.cli.commands import z, z_json
 from tests.e2e.manual.pages import ROOT, blocks, paste
-from tests.unit.archive.recorder import Recorder
-from zcluster.archive.format import ARCHIVE_FORMAT
+from tests.unit.admin.archive.recorder import Recorder
+from zcluster.admin.archive.format import ARCHIVE_FORMAT
 from zcluster.base.wire import OP_DELETE, OP_PUT
 from zcluster.gateway.tokens import PREFIX
 from zcluster.machines.streams.operations import CONFIGURE

@@ -13,7 +13,7 @@ import pytest
 
 import zcluster
 from tests.e2e.cli.commands import WATCHDOG_S, in_process, z
-from tests.unit.archive.generated import Generated
+from tests.unit.admin.archive.generated import Generated
 from zcluster.base import wire
 from zcluster.cli.shared.app import App
 from zcluster.gateway import tokens

@@ -33,26 +33,28 @@ import zcluster
 with zcluster.connect() as client:
     print(client.submit(lambda client: client.kv.get("colour"), client).result())
 """
-WITH_OTHER_PACKAGES = ("admin", "cli")
-"""The unit tests of these packages also try the commands of the applications."""
+WITH_OTHER_PACKAGES = ("adapters", "admin", "cli")
+"""The unit tests of these packages also try their optional parts, or the commands of the applications."""
 
 
 def copy_core(copy: Path) -> None:
     """Copy the package, and delete all that the map of the architecture lists outside the core."""
     shutil.copytree(PACKAGE, copy)
-    for layer in import_from_bin("tables.layout").layers():
-        for name in layer.others:
-            if (copy / name).is_dir():
-                shutil.rmtree(copy / name)
-            else:
-                (copy / f"{name}.py").unlink()
+    layout = import_from_bin("tables.layout")
+    others = [name for layer in layout.layers() for name in layer.others]
+    for name in others + layout.ARCHITECTURE["optional"]:
+        if (copy / name).is_dir():
+            shutil.rmtree(copy / name)
+        else:
+            (copy / name).with_suffix(".py").unlink()
 
 
 def test_the_core_runs_a_cluster_without_the_other_packages(tmp_path: Path, private_home: Path) -> None:
     root, log = tmp_path / "core", tmp_path / "imports"
     copy = root / "zcluster"
     copy_core(copy)
-    assert not [name for name in ("jobs", "streams", "actors", "adapters", "archive", "sim") if (copy / name).exists()]
+    deleted = ("jobs", "streams", "actors", "adapters/postgres", "admin/archive", "sim")
+    assert not [name for name in deleted if (copy / name).exists()]
     (root / "sitecustomize.py").write_text(RECORD_IMPORTS.format(log=str(log)))
     options = {"cwd": tmp_path, "env": os.environ | {"PYTHONPATH": str(root)}}
     run = partial(z, **options)
@@ -97,7 +99,7 @@ def test_the_unit_tests_of_the_core_need_no_other_package_but_the_simulator(tmp_
     shutil.copytree(ROOT / "tests", tmp_path / "tests")
     shutil.copy(ROOT / "pyproject.toml", tmp_path)
     core = {name for layer in import_from_bin("tables.layout").layers() for name in layer.core}
-    folders = [f"tests/unit/{name}" for name in sorted(core - {*WITH_OTHER_PACKAGES})]
+    folders = [f"tests/unit/{name}" for name in [*sorted(core - {*WITH_OTHER_PACKAGES}), "admin/status"]]
     folders = [folder for folder in folders if (ROOT / folder).is_dir()]
 
     options = ["-p", "no:zcluster", "--size=small", "--continue-on-collection-errors"]

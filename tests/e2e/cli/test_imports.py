@@ -44,6 +44,6 @@ def test_get_status_and_connect_import_few_modules() -> None:
 
     for name, modules in imported.items():
         own = sorted(module for module in modules if module.partition(".")[0] == "zcluster")
-        counted = [module for module in own if not module.startswith("zcluster.platform.")]  # these vary by kernel
+        counted = [module for module in own if not module.startswith("zcluster.host.platform.")]  # these vary by kernel
         assert len(counted) <= MODULES_MAX[name], f"{name} imports too much: {' '.join(own)}"
         assert not modules & SLOW_AND_UNUSED, name

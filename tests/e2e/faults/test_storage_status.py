@@ -67,7 +67,7 @@ os.fsync, os.fdatasync = stalling(os.fsync), stalling(os.fdatasync)
 def test_stalled_disk_is_a_problem_until_it_answers(tmp_path: Path, monkeypatch, durability: str) -> None:
     (tmp_path / "sitecustomize.py").write_text(STALLING_DISK)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    monkeypatch.setattr("zcluster.status.judge.STALLED_MS", 1000)
+    monkeypatch.setattr("zcluster.admin.status.judge.STALLED_MS", 1000)
     cluster = zcluster.LocalCluster(nodes=3, workers=0, durability=durability, election_timeout_ms=STEADY_MS)
     with cluster, cluster.connect() as client:
         client.kv.put("k", b"before")

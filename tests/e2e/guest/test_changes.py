@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from zcluster.guest import threads
+from zcluster.host.guest import threads
 
 ROOT = Path(__file__).parents[3]
 NEED_LINUX = {"ZMQbg", "userfaultfd"}

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import zcluster
-from zcluster import platform
+from zcluster.host import platform
 
 
 @pytest.fixture(scope="module")

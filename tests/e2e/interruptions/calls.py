@@ -89,7 +89,7 @@ class Get(Calls):
 class CachedGet(Calls):
     """Each call finds an outdated copy, reads again, and then finds a valid one."""
 
-    modules = ("zcluster.cached_reads",)
+    modules = ("zcluster.transport.cached_reads",)
 
     def prepare(self, token):
         key = f"{self.name}/{token}"
@@ -363,7 +363,7 @@ class Task(Noting):
 class ChangedTask(Noting):
     """The function is new each time, so that it is pickled, and it has a future among its arguments."""
 
-    modules = ("zcluster.tasks.client", "zcluster.shipping.program")
+    modules = ("zcluster.tasks.client", "zcluster.tasks.shipping.program")
 
     def call(self, token):
         path = str(self.path)

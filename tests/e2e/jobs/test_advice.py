@@ -8,7 +8,7 @@ import time
 import pytest
 
 import zcluster
-from zcluster.coordination.steps import run
+from zcluster.client.steps import run
 from zcluster.jobs.calls import quota
 
 LARGE = bytes(2 << 20)

@@ -11,7 +11,7 @@ import pytest
 import zcluster
 from tests.polling import until
 from zcluster.base.wire import PREFIX_KEYS_MAX
-from zcluster.coordination.steps import run
+from zcluster.client.steps import run
 from zcluster.jobs.calls import bulk, leftovers, quota
 from zcluster.jobs.model import records, retention
 from zcluster.jobs.model.records import FORMAT, JobRecord, Parent, QueueKeys

@@ -21,8 +21,8 @@ from tests.e2e.cli.commands import z
 from tests.e2e.jobs import shop
 from tests.e2e.jobs.shop import notes
 from tests.polling import Polling, until
-from zcluster import platform
 from zcluster.admin.cluster import ProcessHandle
+from zcluster.host import platform
 from zcluster.jobs.model.records import JOB, QueueKeys
 from zcluster.system.process import find_processes
 from zcluster.tasks.running import read_record

@@ -12,7 +12,7 @@ import pytest
 import zcluster
 from tests.e2e.cli.commands import in_process, z
 from tests.polling import until
-from zcluster.dashboard.records import Search, list_jobs
+from zcluster.cli.dashboard.records import Search, list_jobs
 from zcluster.metrics.serve import samples
 
 WAIT_S = 120

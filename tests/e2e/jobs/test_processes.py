@@ -19,10 +19,10 @@ import pytest
 from tests.e2e.cli.commands import COMMAND, z, z_json
 from tests.e2e.supervisor.conftest import started_below
 from tests.polling import eventually, until
-from zcluster import platform
 from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.api import Client
+from zcluster.host import platform
 from zcluster.jobs.client.blocking import Job
 from zcluster.jobs.model import records
 from zcluster.jobs.model.info import JobInfo

@@ -9,7 +9,7 @@ import zcluster
 from tests.e2e.cli.commands import z_json
 from tests.e2e.jobs import sagas
 from tests.polling import until
-from zcluster.dashboard import records as dashboard
+from zcluster.cli.dashboard import records as dashboard
 from zcluster.jobs.model import records
 from zcluster.transport import liveness
 

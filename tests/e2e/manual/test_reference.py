@@ -15,8 +15,8 @@ import pytest
 
 import zcluster
 from tests.reference_page import SLOW_FIELDS, Fields
-from tests.unit.archive.recorder import Recorder
-from zcluster.archive.format import Loss
+from tests.unit.admin.archive.recorder import Recorder
+from zcluster.admin.archive.format import Loss
 
 pytestmark = pytest.mark.medium
 

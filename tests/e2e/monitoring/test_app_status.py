@@ -13,9 +13,9 @@ import zcluster
 from tests.e2e.browser import needs_browser, open_browser
 from tests.polling import eventually, until
 from zcluster.admin.deploying.deploy import deploy
+from zcluster.cli.dashboard.server import Dashboard
+from zcluster.cli.dashboard.view import Language
 from zcluster.cli.observe.events import sentence
-from zcluster.dashboard.server import Dashboard
-from zcluster.dashboard.view import Language
 from zcluster.metrics.serve import samples
 
 MARKUP = "<img src=x onerror=document.title=1>"
@@ -79,7 +79,7 @@ def test_problems_of_jobs_and_groups_open_and_close(
         status = cluster.describe()
         return [problem.code for problem in status.open_problem_details if problem not in status.problem_details]
 
-    monkeypatch.setattr("zcluster.status.groups.BEHIND_S", 0.1)
+    monkeypatch.setattr("zcluster.admin.status.groups.BEHIND_S", 0.1)
     with cluster.connect() as client:
         job = client.jobs.enqueue("watched_app:trip")
         mails = client.stream("mails")

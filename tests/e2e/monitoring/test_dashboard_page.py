@@ -13,7 +13,7 @@ import pytest
 import zcluster
 from tests.e2e.browser import Page, needs_browser, open_browser, serve_dashboard
 from tests.e2e.tasks.other_programs import HOLD_WORKERS, other_program
-from zcluster.dashboard.server import Dashboard
+from zcluster.cli.dashboard.server import Dashboard
 
 pytestmark = needs_browser
 

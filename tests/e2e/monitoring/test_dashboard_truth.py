@@ -15,7 +15,7 @@ import zcluster
 from tests.e2e.browser import ENTER, ESCAPE, LEFT, RIGHT, WAIT_S, Page, needs_browser, open_browser, serve_dashboard
 from tests.e2e.cli.commands import z
 from tests.polling import until
-from zcluster.dashboard.server import Dashboard
+from zcluster.cli.dashboard.server import Dashboard
 
 pytestmark = needs_browser
 

@@ -13,8 +13,8 @@ import zcluster
 from tests.polling import eventually, until
 from zcluster.admin.deploying.apps import describe_apps
 from zcluster.admin.deploying.deploy import deploy
+from zcluster.admin.status.records import MethodStatus
 from zcluster.cli.work.apps import _lines
-from zcluster.status.records import MethodStatus
 from zcluster.system.process import log_path
 from zcluster.tasks.running import FINISH
 

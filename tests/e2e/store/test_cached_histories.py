@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from tests.polling import until
-from zcluster.cached_reads.copies import Copies
 from zcluster.client.kv.cluster import ClusterBackend
 from zcluster.client.kv.cluster_aio import AsyncClusterBackend
 from zcluster.testing import ClusterUnderTest
+from zcluster.transport.cached_reads.copies import Copies
 
 KEY = "zcluster/service/web/first"
 

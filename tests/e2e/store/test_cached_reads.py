@@ -14,11 +14,11 @@ from tests.e2e.node_programs import OLDER
 from tests.polling import until
 from zcluster.admin import lifecycle
 from zcluster.admin.restoring import recover, restore
-from zcluster.cached_reads import reader, table_file
-from zcluster.cached_reads.table import SINCE_VERSION, TABLE_BYTES
 from zcluster.client.lanes import Lanes
 from zcluster.client.session import ClientSession
 from zcluster.system import control
+from zcluster.transport.cached_reads import reader, table_file
+from zcluster.transport.cached_reads.table import SINCE_VERSION, TABLE_BYTES
 
 
 @pytest.fixture(scope="module")

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.polling import until
-from zcluster import platform
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.lifecycle import up
+from zcluster.host import platform
 from zcluster.system import control
 from zcluster.system import process as system
 

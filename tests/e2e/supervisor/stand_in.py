@@ -20,9 +20,9 @@ if sys.argv[1] != "worker":  # a worker needs nothing of these, and starts three
     gc.disable()  # the imports are a tenth faster without it
     import zmq
 
-    from zcluster import platform
     from zcluster.base import wire
     from zcluster.config import CLIENT, ClusterSpec, load_spec
+    from zcluster.host import platform
 
 
 def living(record: dict) -> bool:

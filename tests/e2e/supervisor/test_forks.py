@@ -13,8 +13,9 @@ import pytest
 
 from tests.polling import eventually, until
 from tests.skips import linux_only
-from zcluster import LocalCluster, platform
-from zcluster.release.starting import without_snapshot
+from zcluster import LocalCluster
+from zcluster.host import platform
+from zcluster.host.release.starting import without_snapshot
 from zcluster.system import process as system
 
 pytestmark = linux_only("forks of the supervisor")

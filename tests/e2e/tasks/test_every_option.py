@@ -16,9 +16,9 @@ import zcluster
 from zcluster import Client, LocalCluster
 from zcluster.actors import lifetime
 from zcluster.errors import NotSupported
-from zcluster.shipping import calls
 from zcluster.tasks.options import OPTIONS
 from zcluster.tasks.protocol import Options
+from zcluster.tasks.shipping import calls
 
 pytestmark = pytest.mark.medium
 

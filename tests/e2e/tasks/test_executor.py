@@ -78,7 +78,7 @@ def test_the_client_of_tasks_is_imported_while_the_supervisor_starts() -> None:
             typing.get_type_hints(method)
         def reporting(function):
             def call(*args, **kwargs):
-                print(function.__name__, "zcluster.shipping.program" in sys.modules)
+                print(function.__name__, "zcluster.tasks.shipping.program" in sys.modules)
                 return function(*args, **kwargs)
             return call
         process.spawn, process.readable = reporting(process.spawn), reporting(process.readable)

@@ -14,7 +14,7 @@ def task(): return _data[7]
 """
 SCRIPT = """
 import multiprocessing, shop, zcluster
-from zcluster.shipping.setup.ownership import tables
+from zcluster.tasks.shipping.setup.ownership import tables
 tables.TIME_SHARE_MAX = 1e-9
 
 def leave(pool): pass

@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.tasks.scripts import ROOT
 from zcluster import LocalCluster
-from zcluster.pool.private import layout
+from zcluster.multiprocessing._pool.private import layout
 
 HEAD = """
 import multiprocessing, os, signal, sys, threading, psutil, zcluster
@@ -225,8 +225,8 @@ def test_track_changes_sends_later_changes(run):
 @pytest.mark.medium(only=["fork"])
 def test_pools_in_a_row_share_a_cluster_until_the_process_changes(run):
     assert not run("""
-        import resource, zcluster.pool.private
-        zcluster.pool.private.IDLE_S = 600
+        import resource, zcluster.multiprocessing._pool.private
+        zcluster.multiprocessing._pool.private.IDLE_S = 600
         def look():
             with Pool(1) as pool:
                 return pool.apply(lambda: (home(), os.getpid(), state))
@@ -235,7 +235,7 @@ def test_pools_in_a_row_share_a_cluster_until_the_process_changes(run):
         state = 2
         second = look()
         assert second[0] == first[0] and second[1] != first[1] and second[2] == 2
-        zcluster.pool.workers.LEAVING_S = 60
+        zcluster.multiprocessing._pool.workers.LEAVING_S = 60
         Pool(1).close()
         assert look()[0] == first[0]
         child = multiprocessing.get_context("fork").Process(target=lambda: sys.exit(look()[0] == first[0]))
@@ -246,7 +246,7 @@ def test_pools_in_a_row_share_a_cluster_until_the_process_changes(run):
         os.environ["SHARD"] = "1"
         third = look()
         resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 40, 1 << 40))
-        zcluster.pool.private.IDLE_S = 0
+        zcluster.multiprocessing._pool.private.IDLE_S = 0
         last = look()
         assert len({first[0], third[0], last[0]}) == 3
         until(lambda: not os.path.exists(last[0]))

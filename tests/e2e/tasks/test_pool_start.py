@@ -15,9 +15,9 @@ import pytest
 import zcluster
 from tests.polling import until
 from zcluster.admin import for_tasks
-from zcluster.cached_reads import table_file
 from zcluster.config import load_spec
 from zcluster.system import control, pool_clusters
+from zcluster.transport.cached_reads import table_file
 
 
 def hold_store(monkeypatch):

@@ -13,8 +13,8 @@ import pytest
 import zcluster
 from tests.e2e.cli.commands import in_process, z
 from tests.polling import until
-from zcluster import platform
 from zcluster.admin.messages import recording, tasks
+from zcluster.host import platform
 
 pytestmark = pytest.mark.medium
 

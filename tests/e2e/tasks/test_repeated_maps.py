@@ -40,7 +40,7 @@ def burst(pool, function, items, **options): return [pool.apply_async(function, 
 def outcomes(results): return [error_of(result.get, 60) or result.get() for result in results]
 def borrow_for_calls(pool, function): borrow(pool, lambda: outcomes(burst(pool, function, [None] * 40)), False)
 def hold_calls():
-    zcluster.pool.loops.HOLD_NS = zcluster.pool.loops.GAP_NS = 3600 * 10**9
+    zcluster.multiprocessing._pool.loops.HOLD_NS = zcluster.multiprocessing._pool.loops.GAP_NS = 3600 * 10**9
 """
 
 
@@ -160,7 +160,7 @@ def test_a_handlers_exception_during_the_pickling_of_an_array_costs_no_call(loop
     assert not loop(f"""
         import numpy, pytest
         def alarm(*_): raise {kind}
-        from zcluster.shipping.pickling import arrays
+        from zcluster.tasks.shipping.pickling import arrays
         def work(row): note(row[0])
         def reduce_with_signal(row):
             if row[0] == 3 and threading.current_thread() is threading.main_thread():
@@ -233,7 +233,7 @@ def test_no_call_of_an_interrupted_map_is_repeated_if_its_runner_dies_just_after
 def test_map_async_returns_its_result_despite_a_handlers_exception_during_the_pickling(loop):
     assert not loop("""
         import numpy
-        from zcluster.shipping.pickling import arrays
+        from zcluster.tasks.shipping.pickling import arrays
         def interrupt_caller():
             if threading.current_thread() is threading.main_thread(): signal.raise_signal(signal.SIGUSR1)
         class Item:
@@ -395,7 +395,7 @@ def test_held_calls_leave_when_the_program_needs_them_but_not_from_its_fork_or_a
         def held(pool, name):
             outcomes(burst(pool, abs, range(9)))
             results = burst(pool, note, [name] * 9)
-            assert pool._traffic.dealer.due_at > zcluster.pool.loops.HOLD_NS / 2 + time.monotonic_ns()
+            assert pool._traffic.dealer.due_at > zcluster.multiprocessing._pool.loops.HOLD_NS / 2 + time.monotonic_ns()
             return results[-1]
         with Pool(2) as pool:
             hold_calls()
@@ -446,7 +446,7 @@ def test_held_calls_fail_if_the_connection_is_closed_under_the_pool(loop):
 
 def test_a_loop_pickles_only_a_bounded_size_ahead_of_stuck_workers(loop):
     assert not loop("""
-        from zcluster.pool.traffic import FLIGHT_BYTES
+        from zcluster.multiprocessing._pool.traffic import FLIGHT_BYTES
         pickled = []
         class Load:
             def __reduce__(self):

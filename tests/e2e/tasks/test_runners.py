@@ -70,7 +70,7 @@ def test_replacement_of_a_forked_runner_starts_from_the_same_fork(cluster: Local
         cluster,
         """
         import atexit, psutil
-        from zcluster import platform
+        from zcluster.host import platform
         descriptor = platform.memory_file("only in forks")
         os.write(descriptor, b"inherited")
         atexit.register(print, "the program's handler")

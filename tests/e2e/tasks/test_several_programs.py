@@ -14,7 +14,7 @@ from tests.e2e.tasks.other_programs import HOLD_WORKERS, other_program
 from tests.polling import until
 from zcluster.admin import inspect
 from zcluster.admin.cluster import Cluster
-from zcluster.dashboard.sampler import TaskSampler
+from zcluster.cli.dashboard.sampler import TaskSampler
 
 NOTES = """
 import pathlib, time, zcluster

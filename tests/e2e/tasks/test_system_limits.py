@@ -14,7 +14,7 @@ import zcluster
 from tests.e2e.cli.commands import z
 from tests.polling import until
 from tests.skips import linux_only
-from zcluster.platform import cgroups
+from zcluster.host.platform import cgroups
 from zcluster.system.thread_room import threads_needed
 
 SCORE = Path("/proc/self/oom_score_adj")
@@ -73,7 +73,7 @@ def test_score_is_left_alone_where_the_whole_container_is_killed(tmp_path: Path,
     (tmp_path / "pod" / "container").mkdir(parents=True)
     (tmp_path / "pod" / "container" / "memory.oom.group").write_text(f"{is_grouped:d}\n")
     program = (
-        "import pathlib, sys; from zcluster.platform import cgroups, raise_oom_score;"
+        "import pathlib, sys; from zcluster.host.platform import cgroups, raise_oom_score;"
         f"cgroups.SELF = pathlib.Path(sys.argv[1]); raise_oom_score(1000); print(open('{SCORE}').read())"
     )
     score = int(subprocess.check_output([sys.executable, "-c", program, tmp_path]))

@@ -10,8 +10,8 @@ import pytest
 
 import zcluster
 from tests.polling import eventually
+from zcluster.cli.dashboard.sampler import TaskSampler
 from zcluster.cli.observe.logs import log_files, recent
-from zcluster.dashboard.sampler import TaskSampler
 
 
 def fail_if(is_wrong: bool) -> None:

@@ -64,7 +64,7 @@ def test_one_notice_names_each_assigned_global_that_a_task_names(notices):
 
 def test_submits_neither_compare_nor_send_what_the_loop_changes(notices):
     assert not notices("""
-        from zcluster.shipping.program import Program
+        from zcluster.tasks.shipping.program import Program
         class Counted:
             def __reduce__(self): pickled.append(1); return Counted, ()
         pickled, older, total = [], [Counted()], 0
@@ -289,7 +289,7 @@ def test_modules_of_another_loader_are_not_compared_with_each_new_one(notices, t
     notices("""
         from importlib.machinery import SourceFileLoader
         from unittest import mock
-        from zcluster.shipping.setup.module_reading import ModuleDescription as Description
+        from zcluster.tasks.shipping.setup.module_reading import ModuleDescription as Description
         class Loader(SourceFileLoader): pass
         for number in range(40):
             part = __import__(f"part{number}")

@@ -20,11 +20,11 @@ from tests.e2e.gateway.calling import Caller, free_port
 from tests.e2e.tracing.collector import collecting
 from tests.polling import until
 from zcluster.admin.deploying.deploy import deploy, undeploy
-from zcluster.tracing.spans import Spans
+from zcluster.base.tracing.spans import Spans
 
 HERE = Path(__file__).parent
 ONE_SPAN = """
-from zcluster import tracing
+from zcluster.base import tracing
 tracing.use_environment()
 if spans := tracing.active():
     spans.step("one", int).end()

@@ -89,4 +89,4 @@ def is_fork():
 
 @zcluster.job
 def imports():
-    return [name for name in sys.modules if name.startswith(("opentelemetry", "zcluster.tracing."))]
+    return [name for name in sys.modules if name.startswith(("opentelemetry", "zcluster.base.tracing."))]

@@ -21,7 +21,7 @@ from tests.protocols.inventory import PROTOCOLS
 from zcluster.admin import lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.api import Client
-from zcluster.release import moved
+from zcluster.host.release import moved
 from zcluster.system import process as system
 from zcluster.tasks.actor_hosting.files import Recipe
 from zcluster.tasks.protocol import PROTOCOL, PYTHON

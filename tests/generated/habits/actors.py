@@ -15,8 +15,8 @@ from tests.generated.habits.shelf import History, Shelf, draw_call
 from tests.polling import eventually
 from zcluster.actors.connection import AHEAD_BYTES, AHEAD_ITEMS
 from zcluster.actors.link import BYTES_MAX, CALLS_MAX
-from zcluster.shipping.payload import SHORT_MAX
 from zcluster.tasks.protocol import INLINE_BYTES_MAX, MEDIUM_BYTES_MAX
+from zcluster.tasks.shipping.payload import SHORT_MAX
 
 
 class Keeper(Shelf):

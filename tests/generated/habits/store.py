@@ -13,9 +13,9 @@ import pytest
 import zcluster
 from tests.generated.habits.actors import Keeper, expect_actors
 from tests.generated.habits.crowd import LIMIT_S, Caller, Scene, near, run_crowd, spoil
-from zcluster.cached_reads.cells import CELL_BYTES
 from zcluster.client.kv.listing import ONE_PAGE_KEYS
 from zcluster.coordination import AsyncElection, AsyncLock, Dict, Election, Lock
+from zcluster.transport.cached_reads.cells import CELL_BYTES
 
 COUNTED_KEYS_MAX = 10_000
 """A pipeline counts or deletes no more keys than this."""

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from tests.generated.sagas import program
 from tests.generated.sagas.ledger import Ledger
 from tests.generated.workflows.simulation import EPOCH, KEYS, Life
-from zcluster.coordination import steps
+from zcluster.client import steps
 from zcluster.jobs.calls import single_job
 from zcluster.jobs.model import definition, transitions
 from zcluster.jobs.values import decode_plain

@@ -20,7 +20,7 @@ from unittest import mock
 from tests.generated.workflows.oracle import Note
 from tests.unit.coordination.memory import Client, Store
 from zcluster.base import wire
-from zcluster.coordination import steps
+from zcluster.client import steps
 from zcluster.jobs import execute
 from zcluster.jobs.calls import messages, single_job
 from zcluster.jobs.model import records, request, transitions

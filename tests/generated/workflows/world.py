@@ -16,7 +16,7 @@ from tests.generated.workflows.oracle import Note
 from tests.generated.workflows.simulation import EPOCH, KEYS, POLICY, RUN_MAX_S, Life
 from tests.generated.workflows.trees import MAILBOXES, RECEIVES, Node
 from zcluster.base import wire
-from zcluster.coordination import steps
+from zcluster.client import steps
 from zcluster.jobs.calls import single_job
 from zcluster.jobs.model import records, transitions
 from zcluster.jobs.values import decode_plain

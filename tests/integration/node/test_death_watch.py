@@ -10,7 +10,7 @@ from contextlib import closing
 
 import pytest
 
-from zcluster import platform
+from zcluster.host import platform
 from zcluster.node.peers import DeathWatch
 from zcluster.transport.links import Envelope
 from zcluster.transport.liveness import start_ticks

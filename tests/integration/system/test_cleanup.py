@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from zcluster import platform
+from zcluster.host import platform
 from zcluster.system import cleanup, run_files
 from zcluster.system import process as system
 from zcluster.tasks.worker import zygote
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.medium
 
 DIES_IN_THE_SPAWN = """
 import os, sys
-from zcluster import platform
+from zcluster.host import platform
 from zcluster.tasks.worker import zygote
 
 spawn = platform.spawn_session

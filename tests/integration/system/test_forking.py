@@ -14,7 +14,7 @@ from tests.skips import linux_only
 PARENT = """
 import os, random, sys, threading, time
 from pathlib import Path
-from zcluster import platform
+from zcluster.host import platform
 from zcluster.system import forking, process
 
 forking.FORKED_MODULES["child"] = ()
@@ -92,7 +92,7 @@ def test_an_interpreter_forks_under_another_spelling_of_its_path(tmp_path: Path)
 def test_a_forked_worker_does_not_visit_all_modules(tmp_path: Path) -> None:
     """That would copy the pages that it shares. Without arguments, the worker exits with 2."""
     after = (
-        "forker._import(['zcluster.tasks.worker.__main__']); from zcluster.guest import modules;"
+        "forker._import(['zcluster.tasks.worker.__main__']); from zcluster.host.guest import modules;"
         "modules._keep_package = lambda package: sys.exit(1); forking.Forked('zcluster.tasks.worker').run()"
     )
     with pytest.raises(subprocess.CalledProcessError) as ended:

@@ -16,8 +16,8 @@ import pytest
 
 from tests.polling import until
 from tests.skips import needs_proc
-from zcluster import platform
 from zcluster.errors import Conflict, Error
+from zcluster.host import platform
 from zcluster.system import process as system
 from zcluster.system import run_files
 from zcluster.transport.liveness import ProcessWatch

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from tests.integration.tasks.runners import read, write
-from zcluster.shipping import payload
-from zcluster.shipping.namespace import Namespace
-from zcluster.shipping.program import Program
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.namespace import Namespace
+from zcluster.tasks.shipping.program import Program
 
 TAIL = """
 if __name__ == "__main__":

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, BinaryIO
 
-from zcluster.shipping import payload
-from zcluster.shipping.definitions import PreparedCall
-from zcluster.shipping.program import Program
 from zcluster.tasks.protocol import KEYWORDS, RAISED, RETURNED
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.definitions import PreparedCall
+from zcluster.tasks.shipping.program import Program
 
 _SIZE = struct.Struct("<Q")
 _START = "import gc; gc.disable(); from tests.integration.tasks.runners import serve; serve()"
@@ -103,7 +103,7 @@ def serve() -> None:
     """The runner's loop."""
     inbox, outbox = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)  # what tasks print must not get into the answers
-    from zcluster.shipping.namespace import Namespace
+    from zcluster.tasks.shipping.namespace import Namespace
 
     gc.freeze()  # as in a real runner, no collection goes through the imported modules
     gc.enable()

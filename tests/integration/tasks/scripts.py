@@ -34,7 +34,7 @@ def script(directory: Path, text: str, *command: str, stdin: str | None = None) 
 _STRICT_HEAD = """
 import contextlib, importlib, io, runpy, warnings
 from unittest import mock
-importlib.import_module("zcluster.shipping.waits").STANDSTILL_S = float("inf")  # no notice depends on the load
+importlib.import_module("zcluster.tasks.shipping.waits").STANDSTILL_S = float("inf")  # no notice depends on the load
 warnings.simplefilter("error")
 sys.stderr = errors = io.StringIO()
 sys.excepthook = lambda *error: __import__("traceback").print_exception(*error, file=sys.__stderr__)

@@ -93,8 +93,8 @@ def test_a_submit_waits_for_the_settings_that_another_thread_is_reading(tmp_path
     text = """
         import threading
         from concurrent.futures import ThreadPoolExecutor
-        from zcluster.shipping.program import Program
-        from zcluster.shipping.setup import settings
+        from zcluster.tasks.shipping.program import Program
+        from zcluster.tasks.shipping.setup import settings
         def limit(): return sys.getrecursionlimit()
         def main():
             other, futures, has_decided = ThreadPoolExecutor(1), [], threading.Event()

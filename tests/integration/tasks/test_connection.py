@@ -20,13 +20,13 @@ from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.integration.tasks.wire_peers import PROGRAM, HandCall, HandWorker, make_ready, run, wait
 from tests.polling import eventually
 from zcluster.base.types import SECOND
-from zcluster.shipping.definitions import UNNAMED, GlobalName, Kind, pack
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client import cancellation
 from zcluster.tasks.client.connection import RouterConnection
 from zcluster.tasks.client.sender import LARGE_BYTES
 from zcluster.tasks.client.sent_definitions import SentDefinitions
 from zcluster.tasks.running import RunningTask, record_path
+from zcluster.tasks.shipping.definitions import UNNAMED, GlobalName, Kind, pack
 
 pytestmark = pytest.mark.medium
 

@@ -33,11 +33,11 @@ from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.polling import until
 from zcluster.config import load_spec
 from zcluster.errors import Closed, TaskTimeout, Unpicklable, WorkerDied
-from zcluster.shipping import payload
 from zcluster.tasks import shared_files
 from zcluster.tasks.client import waiting
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.pool import TaskPool
+from zcluster.tasks.shipping import payload
 
 pytestmark = pytest.mark.medium
 
@@ -482,7 +482,7 @@ def main():
     class Local:
         def answer(self): return 7
     # Each task gets a new runner, which has nothing that an earlier task has loaded.
-    from zcluster.shipping.program import Program
+    from zcluster.tasks.shipping.program import Program
     with TaskPool(load_spec(sys.argv[1]), Program(tasks_max=1)) as pool:
         rate, gate = 2, Future()
         costs = [pool.submit(lambda lines, _: lines[3].cost(), pool.submit(read, n), gate) for n in (4, 20_000)]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.tasks.scripts import script
-from zcluster.shipping.setup import settings
+from zcluster.tasks.shipping.setup import settings
 
 LIBRARY = """
 import os
@@ -30,7 +30,7 @@ def set_title(title): _options["started"], _options["title"] = _options["started
 HEAD = """
 import os, sqlite3, warnings
 from zcluster.errors import Unpicklable
-from zcluster.shipping.program import Program
+from zcluster.tasks.shipping.program import Program
 sys.path.append("site-packages")
 import library
 from library import mode

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from tests.skips import linux_only
-from zcluster import platform
+from zcluster.host import platform
 from zcluster.tasks.worker import fork_safety
 
 WAIT_S = 120

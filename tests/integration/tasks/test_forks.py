@@ -6,8 +6,8 @@ import os
 from pathlib import Path
 
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
-from zcluster.shipping.program import Program
 from zcluster.tasks.client.pool import TaskPool
+from zcluster.tasks.shipping.program import Program
 
 CODES = {"return": 0, "exit": 7, "raise": 1}
 

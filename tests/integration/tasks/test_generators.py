@@ -69,7 +69,7 @@ def test_a_restored_state_is_copied(tmp_path: Path) -> None:
 
 def test_a_copied_generator_without_a_seed_gets_one_notice_unless_an_initializer_makes_it(tmp_path: Path) -> None:
     text = """
-        from zcluster.shipping.program import Program
+        from zcluster.tasks.shipping.program import Program
         used, own, unread, mended = dice.Die(), *(dice.Die(random.Random()) for _ in range(3))
         def make():
             global mended

@@ -40,8 +40,8 @@ def test_a_large_global_is_merged_and_reaches_a_task_s_child(
         temporary.rmdir()
     text = """
         import multiprocessing
-        from zcluster.shipping.definitions import ON_DISK_BYTES_MIN as SIZE
-        from zcluster.shipping.program import Program
+        from zcluster.tasks.shipping.definitions import ON_DISK_BYTES_MIN as SIZE
+        from zcluster.tasks.shipping.program import Program
         state = {"table": bytes(SIZE), "rate": 1}
         def connect(): state["connection"] = "open"
         def look(): return len(state["table"]), state["rate"], state.get("connection")

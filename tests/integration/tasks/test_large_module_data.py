@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.integration.tasks.scripts import check
-from zcluster.shipping.globals.changes import EntriesSnapshot
-from zcluster.shipping.setup.ownership import tables
+from zcluster.tasks.shipping.globals.changes import EntriesSnapshot
+from zcluster.tasks.shipping.setup.ownership import tables
 
 RARE_CHECKS = """
-        from zcluster.shipping.setup import module_values
-        from zcluster.shipping.setup.ownership import tables
+        from zcluster.tasks.shipping.setup import module_values
+        from zcluster.tasks.shipping.setup.ownership import tables
         tables.TIME_SHARE_MAX = 1e-9
         module_values.SLOT_BYTES_MAX = 20_000
 """
@@ -83,7 +83,7 @@ def shop(kind="dict", length=60, width=1):
 def test_only_the_new_items_of_a_list_are_sent_and_its_tail_stays_short(tmp_path, kind):
     text = f"""
         import shop
-        from zcluster.shipping.setup import module_lists
+        from zcluster.tasks.shipping.setup import module_lists
         def grow(count):
             before = runner.sent_bytes
             for n in range(count):

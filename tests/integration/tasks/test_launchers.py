@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.tasks.scripts import HEAD, ROOT, script
-from zcluster.shipping.script import current
+from zcluster.tasks.shipping.script import current
 
 PROGRAM = """
 import dataclasses, json, random

@@ -199,7 +199,7 @@ WAYS_OF_TESTS = """
     from shop import get as current
     from helpers import OUTER, TABLE
     from tests.integration.tasks.runners import Runner
-    from zcluster.shipping.setup.ownership import library_objects
+    from zcluster.tasks.shipping.setup.ownership import library_objects
     library_objects.EXPRESSIONS_MAX = 2000
     def test_unrelated(clients=0): assert [LONG]
 

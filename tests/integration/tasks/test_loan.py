@@ -19,11 +19,11 @@ from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.polling import eventually, until
 from tests.skips import linux_only
 from zcluster.errors import WorkerDied
-from zcluster.shipping.program import Program
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client import loan
 from zcluster.tasks.client.pool import TaskPool
 from zcluster.tasks.client.sent_definitions import SentDefinitions
+from zcluster.tasks.shipping.program import Program
 from zcluster.tasks.worker.runner_protocol import loan_socket_path
 from zcluster.transport.datagrams import DatagramReceiver
 

@@ -15,12 +15,12 @@ import pytest
 from tests.integration.tasks.functions import square, wait_for
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from zcluster.errors import InvalidInput
-from zcluster.shipping import payload
-from zcluster.shipping.program import Program
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.backend import MapRequest
 from zcluster.tasks.client.map import CHUNKS_PER_WORKER, UNREAD, Map, MapChunk
 from zcluster.tasks.protocol import RETURNED
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.program import Program
 from zcluster.transport import liveness
 
 

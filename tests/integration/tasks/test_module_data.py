@@ -334,7 +334,7 @@ def test_a_constant_table_is_compared_at_the_end_and_not_at_each_submit(tmp_path
     """
     text = """
         import os, shop
-        from zcluster.shipping.setup.ownership import tables
+        from zcluster.tasks.shipping.setup.ownership import tables
         tables.TIME_SHARE_MAX, os.environ.pickled = 1e-9, []
         runner.program.open_pool(runner); run(shop.task); os.environ.pickled.clear()
         assert [run(shop.task) for _ in range(20)] == [3000] * 20
@@ -348,7 +348,7 @@ def test_a_constant_table_is_compared_at_the_end_and_not_at_each_submit(tmp_path
 def test_no_source_is_searched_until_the_program_changes_data(tmp_path):
     text = """
         import shop
-        with mock.patch("zcluster.shipping.setup.ownership.writers.Search", side_effect=AssertionError):
+        with mock.patch("zcluster.tasks.shipping.setup.ownership.writers.Search", side_effect=AssertionError):
             assert [run(shop.task) for _ in range(2)] == [(1, 1), (2, 2)]
     """
     check(tmp_path, text, shop=COUNTING)
@@ -357,7 +357,7 @@ def test_no_source_is_searched_until_the_program_changes_data(tmp_path):
 def test_a_failed_search_gives_a_notice_and_no_counter_is_overwritten(tmp_path):
     text = """
         import shop, zcluster
-        with mock.patch("zcluster.shipping.setup.ownership.writers.Search", side_effect=KeyError("odd")):
+        with mock.patch("zcluster.tasks.shipping.setup.ownership.writers.Search", side_effect=KeyError("odd")):
             run(shop.task); shop.note(1); shop.note(2)
             try: raise AssertionError(run(shop.task))
             except zcluster.Conflict as error: assert "shop._calls" in str(error)
@@ -407,7 +407,7 @@ def test_a_memo_that_the_script_names_gets_later_entries(tmp_path):
 def test_with_a_spent_budget_a_table_is_compared_and_a_memo_follows(tmp_path):
     text = """
         import shop, table
-        from zcluster.shipping.setup.ownership import tables
+        from zcluster.tasks.shipping.setup.ownership import tables
         tables.TIME_SHARE_MAX = 1e-9
         runner.program._setup._rules.submitted.other_budget.expressions = 0
         run(shop.alias, "a"); run(table.task, 0); later = shop.alias("b"); table.step(1)
@@ -432,7 +432,7 @@ def test_a_late_change_is_reported_although_the_table_is_then_replaced(tmp_path)
     module = f"{CHANGED_OUT_OF_SIGHT}    def shorten(): global _data; _data = {{7: 9}}"
     text = """
         import shop
-        from zcluster.shipping.setup.ownership import tables
+        from zcluster.tasks.shipping.setup.ownership import tables
         tables.TIME_SHARE_MAX = 1e-9
         run(shop.task, 0); shop.step(1); run(shop.task, 1); shop.shorten()
         try: run(shop.task, 2)

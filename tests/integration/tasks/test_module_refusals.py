@@ -68,7 +68,7 @@ def test_data_that_is_too_large_to_send_and_has_another_length(tmp_path):
         def other(): return 1
     """
     text = f"""{REFUSED}
-    from zcluster.shipping.setup import module_values
+    from zcluster.tasks.shipping.setup import module_values
     if __name__ == "__main__":
         with mock.patch.multiple(module_values, SLOT_BYTES_MAX=1000, REACHED_BYTES_MAX=1000, CHANGED_BYTES_MAX=2000):
             shop.grow(); refused(shop.size, "shop.rows", "too large")
@@ -133,7 +133,7 @@ def test_no_notice_suspects_assignments_in_what_takes_none(tmp_path):
     """
     text = """
     import shop
-    from zcluster.shipping.setup.ownership import library_objects
+    from zcluster.tasks.shipping.setup.ownership import library_objects
     if __name__ == "__main__":
         library_objects.EXPRESSIONS_MAX = 0
         assert run(shop.describe) == (3, "tuple") and not notices()

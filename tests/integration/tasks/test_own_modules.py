@@ -99,7 +99,7 @@ def test_an_initializer_serves_every_run_of_a_page(tmp_path: Path) -> None:
     (tmp_path / "page.py").write_text("model = None\ndef load():\n global model; model = 7\ndef use(): return model")
     text = """
         import runpy
-        from zcluster.shipping.program import Program
+        from zcluster.tasks.shipping.program import Program
         runner.program = Program(initializer=runpy.run_path("page.py", run_name="__main__")["load"])
         assert [run(runpy.run_path("page.py", run_name="__main__")["use"]) for _ in range(12)] == [7] * 12
     """
@@ -215,7 +215,7 @@ def test_a_late_task_sees_modules_and_settings_as_at_its_submit(tmp_path: Path) 
 def test_scattered_objects_and_later_chunks_reach_their_modules(tmp_path: Path) -> None:
     module = "RATE = 1\nclass Item:\n def rate(self): return RATE\ndef call(item): return item.rate()"
     text = """
-        from zcluster.shipping.basic import Compared
+        from zcluster.tasks.shipping.basic import Compared
         program, compared = runner.program, Compared()
         handle = program.scatter(shop.Item())
         for rate in (2, 3):
@@ -407,7 +407,7 @@ def test_a_subclass_in_its_base_s_place_has_no_earlier_patch(tmp_path: Path) -> 
 def test_a_reload_of_the_same_code_keeps_the_initializer_s_work(tmp_path: Path) -> None:
     text = """
         import importlib
-        from zcluster.shipping.program import Program
+        from zcluster.tasks.shipping.program import Program
         runner.program = Program(initializer=shop.load)
         for _ in range(2):
             assert run(shop.use) == 5

@@ -30,11 +30,11 @@ from tests.skips import needs_full_device
 from zcluster.base import wire
 from zcluster.config import CLIENT, WORKER, load_spec, save_spec
 from zcluster.errors import Closed, Conflict, Unpicklable, WorkerDied
-from zcluster.shipping.payload import RemoteTraceback
 from zcluster.tasks import protocol
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.pool import TaskPool
 from zcluster.tasks.running import mark_killed_on_purpose
+from zcluster.tasks.shipping.payload import RemoteTraceback
 from zcluster.transport.liveness import start_ticks
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.tasks.scripts import HEAD, script
-from zcluster.shipping.program import TARGETS_BYTES_MAX, Program
+from zcluster.tasks.shipping.program import TARGETS_BYTES_MAX, Program
 
 
 # -- changes ----------------------------------------------------------------------------------------------------------
@@ -59,7 +59,7 @@ def test_tasks_submit_tasks_although_a_global_is_missing(tmp_path: Path) -> None
             def __call__(self): pass
         window = Window()
         def submit():
-            from zcluster.shipping.program import Program
+            from zcluster.tasks.shipping.program import Program
             return Program.current().prepare(abs) is not None
         def use(): window()
         assert run(submit)
@@ -146,7 +146,7 @@ def test_functions_made_by_exec_do_not_pile_up(tmp_path: Path) -> None:
     script(
         tmp_path,
         """
-        from zcluster.shipping.pickling import modules
+        from zcluster.tasks.shipping.pickling import modules
         def make(number):
             namespace = {"number": number}
             exec("def add(n): return helper(n)\\ndef helper(n): return n + number", namespace)
@@ -487,7 +487,7 @@ def test_exceptions_arrive_as_themselves(tmp_path: Path) -> None:
     script(
         tmp_path,
         """
-        from zcluster.shipping.payload import RemoteTraceback
+        from zcluster.tasks.shipping.payload import RemoteTraceback
         class ApiError(Exception):
             def __init__(self, code, reason):
                 super().__init__(f"{code}: {reason}")
@@ -661,7 +661,7 @@ def test_tracebacks_show_file_and_line(tmp_path: Path) -> None:
             except KeyError as error: return "".join(traceback.format_exception(error))
         text = text_of(broken)
         assert f'{__file__}", line 4, in broken' in text and '{}["missing"]' in text, text
-        assert "namespace.py" not in text and "zcluster/shipping/calls.py" not in text, text
+        assert "namespace.py" not in text and "zcluster/tasks/shipping/calls.py" not in text, text
         source = "x = 1\\ndef cell():\\n    return {}['in a cell']\\n"
         linecache.cache["<cell 7>"] = len(source), None, source.splitlines(True), "<cell 7>"
         exec(compile(source, "<cell 7>", "exec"))
@@ -919,7 +919,7 @@ def test_an_initializer_runs_once_in_each_runner(tmp_path: Path) -> None:
     script(
         tmp_path,
         """
-        from zcluster.shipping.program import Program
+        from zcluster.tasks.shipping.program import Program
         from zcluster.tasks.protocol import UNPREPARED
         started = []
         def prepare(value): started.append(value)
@@ -1046,7 +1046,7 @@ def test_a_function_that_reaches_nothing_is_not_concerned_by_changes(tmp_path: P
         tmp_path,
         """
         from zcluster.bench.workload import noop
-        from zcluster.shipping.program import Program
+        from zcluster.tasks.shipping.program import Program
         table = {number: str(number) for number in range(100_000)}
         def look(i): return table[i]
         program = Program()

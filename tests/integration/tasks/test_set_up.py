@@ -178,8 +178,8 @@ def test_a_fork_gets_only_what_changes_after_it(tmp_path: Path) -> None:
         tmp_path,
         """
         import os, threading, rules
-        from zcluster.shipping import payload
-        from zcluster.shipping.namespace import Namespace
+        from zcluster.tasks.shipping import payload
+        from zcluster.tasks.shipping.namespace import Namespace
         from tests.integration.tasks.runners import read, write
         table, step, state = bytearray(1 << 20), 1, {"lines": (line for line in "ab"), "n": 0}
         class Config:

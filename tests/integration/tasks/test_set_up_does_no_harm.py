@@ -446,7 +446,7 @@ def test_an_imported_object_keeps_what_the_initializer_did_to_it(tmp_path: Path,
         """
         sys.path.append("site-packages")
         from shop import settings, use
-        from zcluster.shipping.program import Program
+        from zcluster.tasks.shipping.program import Program
         settings["early"] = 1
         runner.program = Program(initializer=use, initargs=("live",))
         assert run(abs, -1) == 1
@@ -462,7 +462,7 @@ def test_registries_follow_the_program_and_keep_the_entries_of_the_initializer(t
         tmp_path,
         """
         import csv, mimetypes
-        from zcluster.shipping.program import Program
+        from zcluster.tasks.shipping.program import Program
         def prepare():
             csv.register_dialect("runner's")
             mimetypes.add_type("text/x-runner", ".js")

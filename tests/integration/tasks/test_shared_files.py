@@ -19,8 +19,8 @@ from tests.integration.tasks.links import link_of
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.polling import eventually
 from tests.skips import linux_only
-from zcluster import platform
 from zcluster.config import load_spec
+from zcluster.host import platform
 from zcluster.tasks import shared_files, slots
 from zcluster.tasks.client.aio import AsyncTasks
 from zcluster.tasks.client.pool import TaskPool
@@ -179,7 +179,9 @@ def test_arguments_survive_the_removal_of_all_files(client: ClientFiles, directo
 
 
 def test_what_dead_clients_leave_is_swept(client: ClientFiles, directory: Path) -> None:
-    script = "import os; from zcluster import platform; print(os.getpid(), platform.read_stat(os.getpid()).start_ticks)"
+    script = (
+        "import os; from zcluster.host import platform; print(os.getpid(), platform.read_stat(os.getpid()).start_ticks)"
+    )
     pid, ticks = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True
     ).stdout.split()

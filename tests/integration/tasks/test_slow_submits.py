@@ -11,7 +11,7 @@ from tests.integration.tasks.scripts import script
 
 HEAD = """
 import os, warnings
-from zcluster.shipping import waits
+from zcluster.tasks.shipping import waits
 sys.stderr = sys.stdout
 warnings.simplefilter("error")
 """
@@ -24,7 +24,7 @@ def test_the_notice_names_the_package_before_it_has_been_read(tmp_path: Path) ->
         (tmp_path / f"{name}.py").write_text("")
     text = """
         import small, large
-        from zcluster.shipping.setup import own_modules
+        from zcluster.tasks.shipping.setup import own_modules
         os.environ["ZCLUSTER_LIBRARIES"] = "tests"
         def seconds(): return 0.8 * sum(name.startswith("large") for name in own_modules.known())
         def fake_clocks():
@@ -43,7 +43,7 @@ def test_named_packages_and_modules_count_as_installed(tmp_path: Path) -> None:
         (tmp_path / f"{name}.py").write_text("value = 1")
     text = """
         import importlib.util
-        from zcluster.shipping.setup import own_modules
+        from zcluster.tasks.shipping.setup import own_modules
         sys.path.append("src")
         import pack.part, pack_more, single, space.inner
         spec = importlib.util.spec_from_file_location("mapped", "elsewhere/odd.py")  # as an editable install's finder
@@ -61,7 +61,7 @@ def test_named_packages_and_modules_count_as_installed(tmp_path: Path) -> None:
 def test_the_advice_on_a_global_comes_once_after_a_second_or_in_a_loop(tmp_path, function, seconds, checks):
     text = f"""
         import itertools
-        from zcluster.shipping.globals import variables
+        from zcluster.tasks.shipping.globals import variables
         model = list(range(5000))
         def predict(): return model[0]
         def fake_clock(): variables.monotonic = itertools.count(0, {seconds}).__next__
@@ -81,7 +81,7 @@ def test_the_advice_on_a_global_comes_once_after_a_second_or_in_a_loop(tmp_path,
 def test_a_global_that_changes_before_each_submit_gets_the_advice(tmp_path, seconds, changes, notices):
     text = f"""
         import itertools
-        from zcluster.shipping.globals import variables
+        from zcluster.tasks.shipping.globals import variables
         settings, results = [3], [0]
         def score(): return settings[0]
         def main():

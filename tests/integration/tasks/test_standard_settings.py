@@ -110,7 +110,7 @@ def test_a_runner_keeps_its_own_entries_and_an_earlier_task_its_settings(tmp_pat
         tmp_path,
         """
         import calendar, shutil, xml.etree.ElementTree as tree
-        from zcluster.shipping.program import Program
+        from zcluster.tasks.shipping.program import Program
         def prepare(prefix):
             tree.register_namespace(prefix, f"urn:{prefix}")
             shutil.register_unpack_format("a", [".a"], print)

@@ -20,9 +20,9 @@ import zmq
 from tests.integration.tasks.processes import TIMEOUT_S, Processes
 from tests.polling import until
 from zcluster.config import WORKER
-from zcluster.shipping.program import Program
 from zcluster.tasks import protocol as p
 from zcluster.tasks.running import FINISH, RunningTask, flags_of_running
+from zcluster.tasks.shipping.program import Program
 from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.tasks.worker.outbox import OUTPUT_BYTES_MAX
 from zcluster.tasks.worker.runner_process import Ending, RunnerProcess

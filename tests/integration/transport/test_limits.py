@@ -76,7 +76,7 @@ def test_killed_full_server_refuses_nobody(tmp_path: Path) -> None:
 
 PROGRAM_AT_ITS_LIMIT = """
     import os, sys
-    from zcluster import platform
+    from zcluster.host import platform
     from zcluster.client.socket_set import SocketSet
     from zcluster.client.kv.blocking import KV
     from zcluster.config import ClusterSpec, NodeSpec, make_settings

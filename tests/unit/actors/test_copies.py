@@ -7,7 +7,7 @@ from multiprocessing.reduction import ForkingPickler
 import pytest
 
 from zcluster.actors.pickling import dump_arguments, load_arguments
-from zcluster.shipping import payload
+from zcluster.tasks.shipping import payload
 
 
 class Tensor:

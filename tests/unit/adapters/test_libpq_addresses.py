@@ -9,9 +9,9 @@ import pytest
 from click.testing import CliRunner
 
 import zcluster
+from zcluster.base.text.addresses import hide_secrets, hide_secrets_in
 from zcluster.cli.main import root
 from zcluster.system.libpq_variables import complete
-from zcluster.text.addresses import hide_secrets, hide_secrets_in
 
 READABLE = [
     "postgresql://",

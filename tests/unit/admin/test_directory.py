@@ -13,13 +13,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from zcluster import config, platform
+from zcluster import config
 from zcluster.admin import directory, lifecycle
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.settings import change_setting
 from zcluster.client.lookup import why_silent
 from zcluster.config import ClusterSpec, NodeSpec, load_spec, make_settings
 from zcluster.errors import Conflict, FormatTooNew, InvalidInput, NotRunning, PathTooLong
+from zcluster.host import platform
 from zcluster.system import ports
 from zcluster.system import process as system
 from zcluster.system.ask import ask_status

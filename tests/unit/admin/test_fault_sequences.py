@@ -21,14 +21,14 @@ from zcluster import events
 from zcluster.admin import faults
 from zcluster.admin.access import Seen
 from zcluster.admin.faults import NetworkFaults, links_between, links_of_isolation, links_of_partition, stored_rules
+from zcluster.admin.status.network import MESSAGE_KINDS, describe_network
+from zcluster.admin.status.replies import FaultRule
 from zcluster.base import wire
 from zcluster.base.types import SECOND, Entry
+from zcluster.cli.dashboard.replay import Past
 from zcluster.config import ClusterSpec, NodeSpec, make_settings
 from zcluster.consensus.api import AppendRequest
-from zcluster.dashboard.replay import Past
 from zcluster.node.peers import InjectedFaults
-from zcluster.status.network import MESSAGE_KINDS, describe_network
-from zcluster.status.replies import FaultRule
 from zcluster.transport.links import Envelope
 
 pytestmark = pytest.mark.medium

@@ -12,13 +12,13 @@ import pytest
 from zcluster.admin import faults, report
 from zcluster.admin.access import Replies
 from zcluster.admin.faults import NetworkFaults, Seen, links_of_isolation, links_of_partition
+from zcluster.admin.status.network import Network, describe_network, explain_network
+from zcluster.admin.status.plain import plain
+from zcluster.admin.status.replies import FaultRule, SupervisorReply
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER
 from zcluster.config import ClusterSpec, NodeSpec, make_settings
 from zcluster.errors import Conflict, Degraded, Error, InvalidInput, Timeout
-from zcluster.status.network import Network, describe_network, explain_network
-from zcluster.status.plain import plain
-from zcluster.status.replies import FaultRule, SupervisorReply
 from zcluster.transport.faults import HEAL, Order, Rule, decode_order
 
 pytestmark = pytest.mark.medium

@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.storage import stores
 from zcluster.admin.inspect import read_files
-from zcluster.status.plain import plain
+from zcluster.admin.status.plain import plain
 from zcluster.storage.checkpoint import CheckpointWriter
 from zcluster.storage.disk import PosixDisk
 

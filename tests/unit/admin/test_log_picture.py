@@ -11,7 +11,7 @@ import pytest
 from tests.depth import deep
 from zcluster.admin.entries import ENTRIES_MAX, LogEntry, NodeLog
 from zcluster.admin.log_picture import LogPicture
-from zcluster.text.formatting import width
+from zcluster.base.text.formatting import width
 
 
 def log_of(node: str, terms: list[int], commit: int, *, first: int = 1, key: str = "", state: str = "up") -> NodeLog:

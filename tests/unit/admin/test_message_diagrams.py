@@ -17,11 +17,11 @@ from zcluster.admin.messages.folding import ROWS_MAX, fold
 from zcluster.admin.messages.matching import EVENTS, event_marks, find_answers, find_marks, find_messages
 from zcluster.admin.messages.nodes import find_lagging
 from zcluster.admin.messages.records import Mark, Message
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.svg import markup
 from zcluster.base.types import MS
 from zcluster.config import Settings
 from zcluster.system.message_notes import Note
-from zcluster.text.escaping import escape
-from zcluster.text.svg import markup
 
 RARE_MARKS = ("killed", "partition", "heal", "membership", "checkpoint", "install", "discard", "role", "new_event")
 RARE_MESSAGES = ("VoteRequest", "Promised", "InstallSnapshot", "TimeoutNow")

@@ -12,14 +12,14 @@ import pytest
 
 from zcluster.admin import report
 from zcluster.admin.access import Replies
+from zcluster.admin.status.digests import compare_digests, odd_ones
+from zcluster.admin.status.judge import judge_processes
+from zcluster.admin.status.plain import plain
+from zcluster.admin.status.replies import SupervisorReply
 from zcluster.config import JOINING, LEAVING, ClusterSpec, NodeSpec, make_settings
 from zcluster.consensus.election import Votes
 from zcluster.consensus.quorum import WON
 from zcluster.errors import Conflict
-from zcluster.status.digests import compare_digests, odd_ones
-from zcluster.status.judge import judge_processes
-from zcluster.status.plain import plain
-from zcluster.status.replies import SupervisorReply
 from zcluster.system import deployments
 
 pytestmark = pytest.mark.medium

@@ -9,7 +9,7 @@ import pytest
 from zcluster.admin import directory, lifecycle
 from zcluster.config import make_settings
 from zcluster.errors import LimitReached
-from zcluster.platform import cgroups
+from zcluster.host.platform import cgroups
 from zcluster.system import thread_room
 
 

@@ -15,7 +15,7 @@ from zcluster import config
 from zcluster.admin import directory
 from zcluster.admin.restoring import recover
 from zcluster.errors import Conflict, InvalidInput, StorageError
-from zcluster.platform import mount_table
+from zcluster.host.platform import mount_table
 from zcluster.system import fence, mounts, node_data, run_files
 from zcluster.tasks import shared_files
 

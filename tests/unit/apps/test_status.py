@@ -14,17 +14,17 @@ from msgspec.structs import replace
 from tests.unit.cli.conftest import a_status
 from zcluster.admin import operations
 from zcluster.admin.deploying.apps import describe_apps
+from zcluster.admin.status.apps import describe_consumers, describe_services
+from zcluster.admin.status.judge import explain_deployments, explain_open
+from zcluster.admin.status.records import Status, StreamStatus
+from zcluster.admin.status.replies import JobRunner
+from zcluster.cli.dashboard import view
 from zcluster.cli.observe.status import status_text
 from zcluster.cli.work.apps import _lines
-from zcluster.dashboard import view
 from zcluster.machines.streams.records import StreamInfo
 from zcluster.metrics.collect import _of_apps, families
 from zcluster.services import records
 from zcluster.services.overview import ServiceInfo
-from zcluster.status.apps import describe_consumers, describe_services
-from zcluster.status.judge import explain_deployments, explain_open
-from zcluster.status.records import Status, StreamStatus
-from zcluster.status.replies import JobRunner
 from zcluster.streams.groups.info import Blocked, GroupInfo
 from zcluster.system import deployments
 

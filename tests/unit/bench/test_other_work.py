@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from zcluster.bench.other_work import OtherWork, Usage, read_processes, seconds_of_others
-from zcluster.platform import allowed_processors
+from zcluster.host.platform import allowed_processors
 
 
 def test_descendants_and_kernel_threads_are_not_other_work() -> None:

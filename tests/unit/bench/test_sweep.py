@@ -9,13 +9,13 @@ import pytest
 
 from tests.unit.bench.fakes import FakeClient
 from tests.unit.bench.results import CURVE, step
+from zcluster.base.text.svg import Scale, ticks
 from zcluster.bench.loops import Load, Result
 from zcluster.bench.plot import to_svg, to_text
 from zcluster.bench.report import PROMISED
 from zcluster.bench.sweep import Curve, Measure, curve_to_json, find_knee, measurer, run_steps, summary_lines
 from zcluster.bench.variants import OwnTasks, Work
 from zcluster.bench.workload import KvWork
-from zcluster.text.svg import Scale, ticks
 
 SVG = "{http://www.w3.org/2000/svg}"
 PANELS = ("throughput", "p50", "p99")

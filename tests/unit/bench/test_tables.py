@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from zcluster.base.text.formatting import plain_table, width
 from zcluster.bench.tables import fitted_table
-from zcluster.text.formatting import plain_table, width
 
 HEADER = ["variant", "operations/s", "ratio", "p50 ms", "ratio", "errors"]
 

@@ -17,7 +17,7 @@ from zcluster.bench.placement import placed_noop
 from zcluster.bench.workload import KvWork, ReadsAndWrites, run_kv, run_tasks
 from zcluster.config import Settings
 from zcluster.errors import InvalidInput
-from zcluster.shipping.setup.module_reach import Reached
+from zcluster.tasks.shipping.setup.module_reach import Reached
 
 
 def test_work_is_determined_by_seed() -> None:

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 import pytest
 
 from tests.unit.cli.conftest import a_status
+from zcluster.admin.status.records import Status
 from zcluster.base.problems import Problem
 from zcluster.chaos import run as chaos_run
 from zcluster.chaos.run import Chaos
 from zcluster.errors import Degraded
-from zcluster.status.records import Status
 
 
 def status(*codes: str) -> Status:

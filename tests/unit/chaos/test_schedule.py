@@ -9,6 +9,7 @@ import pytest
 from zcluster.admin import directory
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.faults import links_of_isolation, links_of_partition
+from zcluster.admin.status.network import in_touch
 from zcluster.chaos.run import Chaos
 from zcluster.chaos.schedule import (
     DEFAULT_KINDS,
@@ -23,7 +24,6 @@ from zcluster.chaos.schedule import (
 )
 from zcluster.config import LEAVING, make_settings, save_spec
 from zcluster.errors import InvalidInput
-from zcluster.status.network import in_touch
 from zcluster.supervisor.plan import Enter, after
 
 NODES = [f"n{i}" for i in range(1, 10)]

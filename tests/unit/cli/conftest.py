@@ -14,11 +14,11 @@ import pytest
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
+from zcluster.admin.status.plain import plain
+from zcluster.admin.status.records import NodeStatus, ProcessStatus, Quorums, Status, Usage, WorkerStatus
 from zcluster.base.problems import ChangeStep
 from zcluster.cli.main import root
 from zcluster.config import Settings, load_spec
-from zcluster.status.plain import plain
-from zcluster.status.records import NodeStatus, ProcessStatus, Quorums, Status, Usage, WorkerStatus
 
 Run = Callable[..., Result]
 OnSteps = Callable[[tuple[ChangeStep, ...]], None]

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from tests.unit.cli.conftest import a_node
-from zcluster.status.inspection import CheckpointFile, DataFiles, Follower, Inspection, LogFiles, Members, Vote
-from zcluster.status.records import WorkerStatus
-from zcluster.status.replies import NodeReply
+from zcluster.admin.status.inspection import CheckpointFile, DataFiles, Follower, Inspection, LogFiles, Members, Vote
+from zcluster.admin.status.records import WorkerStatus
+from zcluster.admin.status.replies import NodeReply
 
 SLOW = {
     "kind": "slow",

@@ -11,8 +11,8 @@ import pytest
 
 from tests.reference_page import assert_documented
 from tests.unit.cli.conftest import FakeCluster, Run
+from zcluster.admin.status import overview
 from zcluster.cli.observe.status import footer
-from zcluster.status import overview
 from zcluster.tasks.actor_hosting.files import ActorFiles
 from zcluster.tasks.actor_hosting.records import ActorRecord
 from zcluster.tasks.hosting import ProcessId

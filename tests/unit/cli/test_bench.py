@@ -16,6 +16,7 @@ from tests.unit.bench.clock import Clock
 from tests.unit.bench.fakes import World, quiet_machine
 from tests.unit.bench.results import CURVE, measured_as, step
 from tests.unit.cli.conftest import FakeCluster, Run, a_status
+from zcluster.admin.status.records import Capacity
 from zcluster.bench import Summary
 from zcluster.bench.failover import Outage
 from zcluster.bench.loops import Load, Progress, Result
@@ -26,7 +27,6 @@ from zcluster.bench.variants import OwnTasks, Work
 from zcluster.bench.workload import KvWork
 from zcluster.config import BALANCERS, Settings
 from zcluster.errors import Timeout
-from zcluster.status.records import Capacity
 
 pytestmark = pytest.mark.medium
 

@@ -13,13 +13,13 @@ from unittest.mock import Mock
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, OnSteps, Run, a_node
+from zcluster.admin.status.plain import plain
+from zcluster.admin.status.records import Usage
 from zcluster.base.problems import ChangeStep
 from zcluster.cli.lifecycle.up_foreground import Terminated
 from zcluster.cli.shared.app import App
 from zcluster.cli.shared.startup import SERVICE_VARIABLES
 from zcluster.errors import Conflict, Degraded, Timeout
-from zcluster.status.plain import plain
-from zcluster.status.records import Usage
 
 Given = dict[str, Any]
 CORES = "zcluster.system.processors.usable_processors"

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run
-from zcluster.dashboard.server import WRITE_COMMAND
-from zcluster.dashboard.view import ACTIONS
+from zcluster.cli.dashboard.server import WRITE_COMMAND
+from zcluster.cli.dashboard.view import ACTIONS
 
 
 class Asked:

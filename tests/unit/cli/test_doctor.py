@@ -9,9 +9,9 @@ import pytest
 
 from tests.skips import needs_proc
 from tests.unit.cli.conftest import Run
-from zcluster import platform
 from zcluster.cli.observe import doctor
 from zcluster.cli.observe.doctor import FAIL, OK, WARN
+from zcluster.host import platform
 
 
 def test_a_failed_check_is_8(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

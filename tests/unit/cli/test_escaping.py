@@ -8,10 +8,10 @@ import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status
 from zcluster import events
-from zcluster.status.replies import RouterReply
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import plain_table
-from zcluster.text.notebook import future_form
+from zcluster.admin.status.replies import RouterReply
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import plain_table
+from zcluster.base.text.notebook import future_form
 
 CONTROLS = "\x1b\x07\x08\x7f\x85\x9b\u061c\u200f\u2028\u202e\u2066"
 TEXT = f"a\x1b[31m{CONTROLS}\nforged"

@@ -7,10 +7,10 @@ import json
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_status
+from zcluster.admin.status.network import Network
 from zcluster.base.problems import Problem
 from zcluster.cli.observe.status import status_text
 from zcluster.errors import Conflict
-from zcluster.status.network import Network
 
 pytestmark = pytest.mark.medium
 

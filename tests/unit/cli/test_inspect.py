@@ -9,7 +9,7 @@ import pytest
 from tests.unit.cli.conftest import FakeCluster, Run
 from tests.unit.cli.inspected import INSPECTED
 from zcluster import events
-from zcluster.status.inspection import Inspection
+from zcluster.admin.status.inspection import Inspection
 
 
 @pytest.fixture

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 
 from tests.unit.cli.conftest import a_status
+from zcluster.admin.status.records import WorkerStatus
+from zcluster.admin.status.replies import RouterReply
 from zcluster.base.problems import ChangeStep, steps_text
 from zcluster.cli.observe.status import status_text
 from zcluster.cli.observe.top import shares_text
-from zcluster.status.records import WorkerStatus
-from zcluster.status.replies import RouterReply
 
 NAMES = [f"n{node}.w{number}" for node in (1, 2) for number in range(1, 65)]
 

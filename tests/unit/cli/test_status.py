@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status, a_usage
+from zcluster.admin.status.plain import plain
+from zcluster.admin.status.records import Down, Quorums, Status
+from zcluster.admin.status.replies import Change
 from zcluster.base.problems import Fix, Problem
+from zcluster.base.text.formatting import age_text
 from zcluster.cli.observe.status import colored, draw_live, status_text
-from zcluster.status.plain import plain
-from zcluster.status.records import Down, Quorums, Status
-from zcluster.status.replies import Change
-from zcluster.text.formatting import age_text
 
 DEGRADED = a_status(
     state="degraded",

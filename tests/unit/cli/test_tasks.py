@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.unit.cli.conftest import FakeCluster, Run
+from zcluster.admin.status.replies import RouterReply, Task
 from zcluster.cli.work.submit import load_function, parse_argument
 from zcluster.errors import Degraded, InvalidInput
-from zcluster.status.replies import RouterReply, Task
 
 pytestmark = pytest.mark.medium
 

@@ -13,12 +13,12 @@ from rich.console import Console
 
 from tests.unit.cli.conftest import FakeCluster, Run, a_node, a_status, a_usage
 from zcluster import events
+from zcluster.admin.status.programs import program_name
+from zcluster.admin.status.records import Status
+from zcluster.admin.status.replies import BalancingPolicy, RouterReply
 from zcluster.cli.observe.status import status_text
 from zcluster.cli.observe.top import Meter, fill, frame, summary
 from zcluster.errors import Degraded
-from zcluster.status.programs import program_name
-from zcluster.status.records import Status
-from zcluster.status.replies import BalancingPolicy, RouterReply
 
 pytestmark = pytest.mark.medium
 
@@ -163,5 +163,5 @@ def test_top_shows_the_policy_that_is_in_force(working: FakeCluster, monkeypatch
     ],
 )
 def test_a_program_is_named_by_its_script_alone(monkeypatch, arguments, name):
-    monkeypatch.setattr("zcluster.platform.command_line", lambda pid: ["python", *arguments.split()])
+    monkeypatch.setattr("zcluster.host.platform.command_line", lambda pid: ["python", *arguments.split()])
     assert program_name(7) == f"{name} (7)"

@@ -25,10 +25,10 @@ import zcluster
 from tests.unit.cli.conftest import FakeCluster, a_status
 from tests.unit.cli.inspected import INSPECTED
 from zcluster.base.problems import Fix
+from zcluster.base.text.formatting import plain_table
+from zcluster.base.text.wrapping import wrap
 from zcluster.cli.main import VERBS, root
 from zcluster.cli.shared.app import App
-from zcluster.text.formatting import plain_table
-from zcluster.text.wrapping import wrap
 
 COPIED = [
     "zcluster -c x down --purge",

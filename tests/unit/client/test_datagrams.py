@@ -11,9 +11,9 @@ from types import SimpleNamespace
 import pytest
 import zmq
 
-from zcluster import platform
 from zcluster.base import wire
 from zcluster.client.socket_set import DATAGRAMS_AFTER, SocketSet
+from zcluster.host import platform
 from zcluster.transport.datagrams import DATAGRAM_BYTES_MAX
 from zcluster.transport.links import ClientRequest, ClientSocket
 

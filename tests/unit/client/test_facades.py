@@ -66,7 +66,7 @@ def test_listing_reports_a_client_that_cannot_connect(cluster: FakeCluster, monk
         assert len(attempts) < 10, "the listing retries without end"
         raise NotSupported("no epoll")
 
-    monkeypatch.setattr("zcluster.platform.open_poller", refuse)
+    monkeypatch.setattr("zcluster.host.platform.open_poller", refuse)
     with pytest.raises(NotSupported, match="no epoll"):
         KV(cluster.spec).list()
 

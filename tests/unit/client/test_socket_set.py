@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from zcluster import platform
 from zcluster.client import socket_set as module
 from zcluster.client.socket_set import SocketSet
+from zcluster.host import platform
 from zcluster.transport.datagrams import DatagramSender
 from zcluster.transport.sockets import MESSAGE_BYTES_MAX
 

@@ -9,7 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.unit.coordination.memory import GIVE_UP_S, AsyncClient, Client, Store
-from zcluster.coordination import AsyncLock, Lock, ReadWriteLock, Semaphore, acquiring, queue, steps
+from zcluster.client import steps
+from zcluster.coordination import AsyncLock, Lock, ReadWriteLock, Semaphore, acquiring, queue
 from zcluster.errors import Timeout
 
 LOCKS = {

@@ -9,8 +9,8 @@ import pytest
 
 from tests.depth import deep
 from tests.unit.coordination.memory import KV, Store
+from zcluster.client.steps import Change, Sleep, Steps
 from zcluster.coordination.queue import Queue, ReadWriteQueue, SemaphoreQueue
-from zcluster.coordination.steps import Change, Sleep, Steps
 
 CALLERS = 14
 

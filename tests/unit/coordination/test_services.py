@@ -16,13 +16,13 @@ import pytest
 from tests.polling import until
 from tests.unit.coordination.memory import RegisteringClient as Client
 from tests.unit.coordination.memory import Store
-from zcluster.cached_reads.table import LISTED_PREFIX
 from zcluster.coordination import registry
 from zcluster.coordination.instances import Instance, read_keys
 from zcluster.coordination.queue import path
 from zcluster.coordination.services import Registration, Services
 from zcluster.coordination.services_aio import AsyncRegistration
 from zcluster.errors import NoQuorum
+from zcluster.transport.cached_reads.table import LISTED_PREFIX
 
 KEY = "zcluster/service/web/a"
 

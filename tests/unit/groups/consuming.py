@@ -7,7 +7,7 @@ import pytest
 import zcluster
 from zcluster.apps.consuming import MemberLoop
 from zcluster.apps.parts import declaration_of
-from zcluster.coordination.steps import Sleep, run
+from zcluster.client.steps import Sleep, run
 from zcluster.streams.groups import blame
 from zcluster.streams.groups.layout import Keys
 from zcluster.streams.groups.member import Member, Options

@@ -12,7 +12,7 @@ import pytest
 import zcluster
 from tests.unit.groups import memory
 from tests.unit.groups.consuming import KEYS, WATCHDOG_S, Clock, offsets
-from zcluster.coordination.steps import run
+from zcluster.client.steps import run
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.streams.groups import member, partition
 from zcluster.streams.groups.member import Member, Options

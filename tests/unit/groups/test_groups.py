@@ -14,7 +14,7 @@ import pytest
 
 from tests.unit.groups import memory
 from tests.unit.groups.consuming import WATCHDOG_S, drain, offsets
-from zcluster.coordination.steps import run
+from zcluster.client.steps import run
 from zcluster.errors import (
     Closed,
     Compacted,

@@ -17,10 +17,10 @@ from tests.unit.groups import memory
 from tests.unit.groups.consuming import KEYS, WATCHDOG_S, Clock, deploy, drain, offsets
 from zcluster.apps import consuming
 from zcluster.apps.parts import declaration_of
-from zcluster.coordination.steps import run
+from zcluster.base.text import notices
+from zcluster.client.steps import run
 from zcluster.errors import InvalidInput, LeaseExpired, NoQuorum, Timeout, Unknown, WrongType
 from zcluster.streams.groups import absence, admin, aio, lag, member, partition
-from zcluster.text import notices
 
 KEY_OF = {0: "d", 1: "a"}
 """A key of each of two partitions."""

@@ -11,7 +11,7 @@ import pytest
 
 from tests.polling import Polling, until
 from tests.unit.groups import memory
-from zcluster.coordination.steps import run
+from zcluster.client.steps import run
 from zcluster.errors import Compacted, Conflict, InvalidInput, NotSupported, Timeout, Unknown
 from zcluster.machines.streams.records import NewRecords
 from zcluster.streams.groups import letters, member, origins, partition, replay

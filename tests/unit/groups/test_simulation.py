@@ -16,7 +16,7 @@ import pytest
 from tests.depth import SEED, deep
 from tests.unit.groups import memory
 from zcluster.client.kv import lease
-from zcluster.coordination.steps import Sleep, run
+from zcluster.client.steps import Sleep, run
 from zcluster.errors import Conflict, Error, NoQuorum, Timeout, Unknown
 from zcluster.machines.streams.records import NewRecords
 from zcluster.streams.groups import admin, balance, blame

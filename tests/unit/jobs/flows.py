@@ -11,7 +11,7 @@ import pytest
 
 import zcluster
 from tests.generated.workflows.simulation import Life
-from zcluster.coordination import steps
+from zcluster.client import steps
 from zcluster.jobs.calls import single_job, step_report
 
 DAY = 86_400

@@ -9,6 +9,9 @@ import msgspec
 from msgspec.structs import replace
 
 from tests.unit.cli.conftest import a_status
+from zcluster.admin.status import overview
+from zcluster.admin.status.judge import explain_deployments
+from zcluster.admin.status.records import Status
 from zcluster.base.histogram import TASKS_MS, Histogram
 from zcluster.base.problems import text
 from zcluster.base.types import SECOND
@@ -17,9 +20,6 @@ from zcluster.jobs.calls import overview as reading
 from zcluster.jobs.model import records
 from zcluster.jobs.model.records import FORMAT, JobRecord, QueueKeys, RunnerRecord, ScheduleRecord, SummaryRecord
 from zcluster.metrics import collect
-from zcluster.status import overview
-from zcluster.status.judge import explain_deployments
-from zcluster.status.records import Status
 
 KEYS = QueueKeys("mail")
 FUNCTIONS = {"shop:send": ("mail", 0), "shop:unused": ("mail", 0), "shop:elsewhere": ("other", 0)}

@@ -6,10 +6,10 @@ from typing import Any
 
 from tests.unit.cli.conftest import a_status
 from tests.unit.jobs.queue_info import queue
+from zcluster.admin.status.judge import explain_deployments
+from zcluster.admin.status.replies import JobRunner
 from zcluster.base.problems import text
 from zcluster.jobs.model.info import QueueInfo
-from zcluster.status.judge import explain_deployments
-from zcluster.status.replies import JobRunner
 
 
 def runner(state: str, **fields: Any) -> JobRunner:

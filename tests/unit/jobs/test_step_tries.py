@@ -13,7 +13,7 @@ import pytest
 import zcluster
 from tests.unit.jobs.flows import DAY, HANDLE, Flow, effects, fail_first, no_effects, note, work  # noqa: F401
 from zcluster import current_job
-from zcluster.coordination import steps
+from zcluster.client import steps
 from zcluster.jobs.calls import bulk, search, single_job
 from zcluster.jobs.model.backlog import Backlog
 from zcluster.jobs.workflow import step_retries, time_limits

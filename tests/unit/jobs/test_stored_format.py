@@ -10,7 +10,7 @@ import pytest
 from tests.generated.workflows.simulation import Life
 from tests.unit.jobs import flows
 from tests.unit.jobs.world import KEYS, World, function
-from zcluster.coordination.steps import run
+from zcluster.client.steps import run
 from zcluster.errors import FormatTooNew, StorageError
 from zcluster.jobs.calls import controls, declarations, overview, single_job
 from zcluster.jobs.calls.single_job import Handle

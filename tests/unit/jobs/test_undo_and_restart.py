@@ -15,7 +15,7 @@ import pytest
 from tests.generated.workflows import simulation
 from tests.unit.jobs.flows import DAY, Flow, echo, effects, fail_first, no_effects, note, work  # noqa: F401
 from zcluster import current_job
-from zcluster.coordination import steps
+from zcluster.client import steps
 from zcluster.jobs import Abort
 from zcluster.jobs.calls import bulk
 from zcluster.jobs.workflow import restarting

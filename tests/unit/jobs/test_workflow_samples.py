@@ -8,7 +8,7 @@ from tests.unit.jobs import workflow_samples as samples
 from tests.unit.jobs.flows import DAY, HANDLE, effects, no_effects  # noqa: F401
 from tests.unit.jobs.workflow_samples import load
 from zcluster import job
-from zcluster.coordination import steps
+from zcluster.client import steps
 from zcluster.jobs.calls import single_job
 from zcluster.jobs.model import records
 

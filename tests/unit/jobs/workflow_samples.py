@@ -21,7 +21,7 @@ from tests.generated.workflows.simulation import Life
 from tests.polling import until
 from tests.unit.jobs.flows import DAY, HANDLE, effects, fail_first, note, work
 from zcluster import TaskTimeout, current_job, job
-from zcluster.coordination import steps
+from zcluster.client import steps
 from zcluster.jobs.calls import single_job
 from zcluster.jobs.workflow import threads
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.dashboard.serving import FakeCluster, ask
-from zcluster.dashboard.server import Dashboard
-from zcluster.dashboard.view import Language
+from tests.unit.cli.dashboard.serving import FakeCluster, ask
+from zcluster.cli.dashboard.server import Dashboard
+from zcluster.cli.dashboard.view import Language
 from zcluster.metrics import serve
 
 

@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from tests.unit.cli.conftest import a_status
+from zcluster.admin.status.records import Status, Usage, WorkerStatus
+from zcluster.admin.status.replies import Durations, NodeReply, RouterReply
 from zcluster.config import ClusterSpec, Settings
 from zcluster.errors import NotRunning
 from zcluster.metrics import collect, serve
 from zcluster.metrics.catalog import METRICS
 from zcluster.metrics.collect import Sample, families
-from zcluster.status.records import Status, Usage, WorkerStatus
-from zcluster.status.replies import Durations, NodeReply, RouterReply
 
 SPEC = ClusterSpec(
     format=1, name="mine", cluster_id="", settings=Settings(), nodes=(), socket_directory="", directory="/nowhere"

@@ -10,11 +10,11 @@ import pytest
 from tests.unit.node.scripted import META0, A, B, ScriptedCore, effects, make, refusal
 from zcluster.base import wire
 from zcluster.base.types import MS, NEVER, Configuration, SnapshotMeta
+from zcluster.host.platform import Wakeup
 from zcluster.node.gathering import CLIENTS_MAX, GATHERED_BYTES_MAX, Gathering, GatheringLimits
 from zcluster.node.poller import Poller
 from zcluster.node.replica import Replica
 from zcluster.node.requests import IN_FLIGHT_MAX
-from zcluster.platform import Wakeup
 
 LIMITS = GatheringLimits()
 CROWD = [b"caller-%d" % number for number in range(40)]

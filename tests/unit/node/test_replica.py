@@ -19,7 +19,6 @@ from zcluster.base.types import (
     SnapshotMeta,
     WriteBatch,
 )
-from zcluster.cached_reads.table import CELLS_OFFSET, ROW_BYTES, TABLE_BYTES, Column, highest_revision, row_of
 from zcluster.consensus.api import (
     AppendReply,
     AppendRequest,
@@ -39,6 +38,7 @@ from zcluster.node.effects import AfterPersistQueue, Effects
 from zcluster.node.replica import Replica
 from zcluster.node.requests import IN_FLIGHT_MAX
 from zcluster.node.snapshots import RETRY_AFTER, WAITERS_MAX, CheckpointPolicy
+from zcluster.transport.cached_reads.table import CELLS_OFFSET, ROW_BYTES, TABLE_BYTES, Column, highest_revision, row_of
 
 
 def test_waiting_frames_share_one_entry() -> None:

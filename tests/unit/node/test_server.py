@@ -27,6 +27,8 @@ from zcluster.base.types import KIND_NOOP, MS, NEVER, Configuration, Divergence,
 from zcluster.config import CLIENT, ClusterSpec, NodeSpec, make_settings, save_spec
 from zcluster.consensus.api import Heartbeat, InstallSnapshot, Load
 from zcluster.errors import StorageError
+from zcluster.host.platform import Wakeup
+from zcluster.host.platform.clock_identity import clock_id
 from zcluster.machines.host import ClusterMachine
 from zcluster.node import __main__ as node_main
 from zcluster.node import server as server_module
@@ -38,8 +40,6 @@ from zcluster.node.replica import Effects
 from zcluster.node.server import Server
 from zcluster.node.snapshot_transfer import Installed
 from zcluster.node.start import new_replica, open_node_store
-from zcluster.platform import Wakeup
-from zcluster.platform.clock_identity import clock_id
 from zcluster.storage.disk import PosixDisk
 from zcluster.storage.writer import Completion
 from zcluster.transport.links import Envelope

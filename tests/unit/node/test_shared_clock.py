@@ -7,11 +7,11 @@ import time
 import msgspec
 import pytest
 
-from zcluster import platform
 from zcluster.base import wire
+from zcluster.host import platform
+from zcluster.host.platform import clock
+from zcluster.host.platform.clock_identity import clock_id
 from zcluster.node.peers import DeathWatch
-from zcluster.platform import clock
-from zcluster.platform.clock_identity import clock_id
 from zcluster.transport.links import Envelope
 
 
@@ -25,7 +25,7 @@ def test_peer_must_name_the_same_clock():
     assert not DeathWatch().shares_clock(envelope()), "the sender names no clock"
 
 
-@pytest.mark.parametrize("faked", ["time.monotonic_ns", "zcluster.platform.clock_identity._is_interposed"])
+@pytest.mark.parametrize("faked", ["time.monotonic_ns", "zcluster.host.platform.clock_identity._is_interposed"])
 def test_faked_clock_is_shared_with_nobody(faked, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(faked, lambda: 1)

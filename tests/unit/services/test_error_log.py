@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.polling import until
+from zcluster.base.text.log_records import IndentingFormatter
 from zcluster.services import error_log
 from zcluster.services.error_log import KINDS_MAX, PER_KIND_MAX, ErrorLog
-from zcluster.text.log_records import IndentingFormatter
 
 
 @pytest.fixture

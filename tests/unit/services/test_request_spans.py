@@ -11,7 +11,7 @@ pytest.importorskip("starlette")
 
 from starlette.routing import Mount, Router
 
-from zcluster import tracing
+from zcluster.base import tracing
 from zcluster.gateway.events import reported
 from zcluster.gateway.observing import ROUTE, observe
 

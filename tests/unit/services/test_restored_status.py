@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from zcluster.status import overview
+from zcluster.admin.status import overview
 
 
 def test_a_service_of_an_inactive_module_counts_only_with_replicas_here(

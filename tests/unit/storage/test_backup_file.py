@@ -16,7 +16,7 @@ from tests.unit.storage.stores import CHECKPOINTS, IDENTITY, ROOT, SEGMENT, WAL,
 from zcluster.base.owned_files import OwnedFile
 from zcluster.base.types import HardState
 from zcluster.errors import Conflict, Corrupt, DamagedBackup, FormatTooNew, InvalidInput, StorageError
-from zcluster.platform import Life
+from zcluster.host.platform import Life
 from zcluster.storage.backup_file import (
     HEADER,
     MAGIC,
@@ -93,7 +93,7 @@ def test_write_protected_backup_is_read(checkpoint: Path, tmp_path: Path, monkey
 def test_backup_of_a_process_that_cannot_be_seen_is_no_leftover(
     checkpoint: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("zcluster.platform.life", lambda pid: Life.DEAD)
+    monkeypatch.setattr("zcluster.host.platform.life", lambda pid: Life.DEAD)
     target = tmp_path / "b"
     with CheckpointReader(PosixDisk(), checkpoint) as reader:
         manifest, sweep = manifest_for(reader), lambda *_: remove_leftovers(PosixDisk(), target)

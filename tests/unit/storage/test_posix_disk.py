@@ -10,7 +10,7 @@ import pytest
 
 from zcluster import config
 from zcluster.errors import Conflict
-from zcluster.platform import portable
+from zcluster.host.platform import portable
 from zcluster.storage.disk import PosixDisk
 
 DISK = PosixDisk()
@@ -143,5 +143,5 @@ def test_inode_holds_the_number_and_the_generation_and_outlasts_a_rename(path, m
     before = DISK.inode(path)
     moved = path.rename(path.with_name("moved"))
     assert DISK.inode(moved) == before
-    monkeypatch.setattr("zcluster.platform.inode_generation", lambda file: 5)
+    monkeypatch.setattr("zcluster.host.platform.inode_generation", lambda file: 5)
     assert divmod(DISK.inode(moved), 1 << 64) == (5, moved.stat().st_ino)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.depth import deep
 from tests.unit.streams.leader import START_MS, Leader
 from zcluster.base import wire
-from zcluster.coordination.steps import run
+from zcluster.client.steps import run
 from zcluster.errors import (
     Compacted,
     Conflict,

@@ -9,8 +9,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from zcluster import platform
 from zcluster.errors import Conflict
+from zcluster.host import platform
 from zcluster.storage.disk import PosixDisk
 from zcluster.system import process as system
 from zcluster.system import run_files

@@ -13,11 +13,11 @@ import pytest
 
 from tests.polling import eventually
 from zcluster.base.types import MS, SECOND
-from zcluster.shipping.payload import NONE
 from zcluster.tasks.client import callbacks, completion
 from zcluster.tasks.client.callbacks import RECENT_NS, WAIT_NS_MAX, Callbacks
 from zcluster.tasks.client.task_future import TaskFuture
 from zcluster.tasks.protocol import RETURNED
+from zcluster.tasks.shipping.payload import NONE
 
 TIMEOUT_S = 20
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from zcluster.shipping import payload
-from zcluster.shipping.calls import ChunkResult
 from zcluster.tasks.client.chunks import duration_in, is_small_map
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.calls import ChunkResult
 
 
 @pytest.mark.parametrize("duration_ns", [0, 255, 256, 70_000, 2**31, 10**15])

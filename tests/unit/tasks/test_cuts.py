@@ -7,12 +7,12 @@ import pytest
 
 from tests.unit.tasks.dispatcher_bench import A, Bench, C, F, context
 from zcluster.base.types import MS
-from zcluster.shipping import calls, payload
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import AwaitedNumbers
 from zcluster.tasks.cuts import Cursor, calls_of, start_of, with_calls
 from zcluster.tasks.failures import FailedRun, Failure
 from zcluster.tasks.shared_memory import Gate
+from zcluster.tasks.shipping import calls, payload
 
 TEN = with_calls(p.CHUNK, 0, 10)
 TICKET = 50

@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from zcluster.shipping.calls import Outcome
 from zcluster.tasks import protocol as p
+from zcluster.tasks.shipping.calls import Outcome
 from zcluster.tasks.worker import nested
 
 REFUSED = Outcome(p.LOST, p.NO_PROCESS.encode(), ())

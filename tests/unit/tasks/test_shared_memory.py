@@ -51,7 +51,7 @@ def test_each_side_of_a_gate_fences_between_its_store_and_its_load(monkeypatch):
     def show_the_other_sides_store():
         words[:] = [max(words)] * 2
 
-    monkeypatch.setattr("zcluster.platform.fence", show_the_other_sides_store)
+    monkeypatch.setattr("zcluster.host.platform.fence", show_the_other_sides_store)
     assert gate.close(5) == 5
     assert not gate.enter(6, 6)
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from zcluster.shipping import calls, payload
-from zcluster.shipping.traced import add_carrier
 from zcluster.tasks.protocol import TRACED
+from zcluster.tasks.shipping import calls, payload
+from zcluster.tasks.shipping.traced import add_carrier
 
 
 @pytest.mark.parametrize("arguments", [(), (b"small",), (bytearray(1 << 20),)], ids=["none", "inline", "in buffers"])

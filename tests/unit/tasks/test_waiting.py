@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from zcluster.errors import Closed
-from zcluster.shipping import payload
-from zcluster.shipping.program import Program
 from zcluster.tasks.client.futures import ClusterFuture
 from zcluster.tasks.client.waiting import WaitingCalls
 from zcluster.tasks.protocol import RETURNED
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.program import Program
 from zcluster.tasks.worker import runner
 from zcluster.transport import liveness
 

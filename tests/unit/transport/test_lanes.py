@@ -67,7 +67,7 @@ def no_descriptor(*arguments):
 def test_a_reply_arrives_whole_or_without_its_body(node, excess, arrives, monkeypatch):
     lane, body = node.connect(), os.urandom(MESSAGE_BYTES_MAX - wire.HEAD_BYTES + excess)
     if not arrives:
-        monkeypatch.setattr("zcluster.platform.memory_file", no_descriptor)
+        monkeypatch.setattr("zcluster.host.platform.memory_file", no_descriptor)
     lane.exchange(wire.READ, b"", 0)
     node.answer(*node.requests(), body)
     assert (lane.receive() or lane.receive())[wire.HEAD_BYTES :] == (body if arrives else b"")

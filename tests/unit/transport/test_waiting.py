@@ -9,7 +9,7 @@ from typing import cast
 
 import pytest
 
-from zcluster.platform import Poller, Wakeup, portable, readable
+from zcluster.host.platform import Poller, Wakeup, portable, readable
 from zcluster.transport.waiting import SOON_NS, AdaptiveSpin
 
 READY = [(3, 1)]

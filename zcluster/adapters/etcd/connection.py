@@ -1,6 +1,6 @@
 """A connection to the nodes of an etcd cluster: the choice of a node, retries, the login, and combined updates.
 
-The logic is written once, as steps (`zcluster.coordination.steps`). `threads` carries them out with gRPC's blocking
+The logic is written once, as steps (`zcluster.client.steps`). `threads` carries them out with gRPC's blocking
 calls, and `loops` with `grpc.aio`. Blocking callers do not go through an event loop in a thread, as those of NATS do:
 that nearly doubles the processor time of a call, and `grpc.aio` hangs under gevent.
 """
@@ -35,9 +35,9 @@ from zcluster.adapters.etcd.store import CHANCE, UPDATES, check_fork, warn_once_
 from zcluster.adapters.etcd.updates import GRACE_S, INTERRUPTED, Batch, Target, Update, UpdateQueues
 from zcluster.client.requests import Op, timeout_ns
 from zcluster.client.shield import interruptible
-from zcluster.coordination.steps import Sleep, Steps
+from zcluster.client.steps import Sleep, Steps
 from zcluster.errors import Closed, Error, NotRunning, Timeout, Unknown
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.transport import liveness
 
 T = TypeVar("T")

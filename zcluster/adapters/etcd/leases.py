@@ -17,16 +17,16 @@ from weakref import WeakSet
 
 import grpc
 
-from zcluster import platform
 from zcluster.adapters.etcd import messages as m
 from zcluster.adapters.etcd.connection import CHANNEL_CLOSED, REACH_S, Connection
 from zcluster.adapters.etcd.key_leases import is_key_lease
 from zcluster.base.types import MS, Nanoseconds
 from zcluster.client.kv.lease import AsyncLease, HeldLease, Lease
 from zcluster.client.lookup import random_number
-from zcluster.coordination.steps import Sleep, Steps
+from zcluster.client.steps import Sleep, Steps
 from zcluster.errors import Error
-from zcluster.platform.clock import monotonic, monotonic_ns
+from zcluster.host import platform
+from zcluster.host.platform.clock import monotonic, monotonic_ns
 from zcluster.transport import liveness
 
 RETRY_NS: Final = 250 * MS

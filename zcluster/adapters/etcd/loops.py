@@ -23,7 +23,7 @@ from zcluster.base import wire
 from zcluster.client.kv.backend import AsyncBackend
 from zcluster.client.kv.lease import AsyncLease, HeldLease
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops
-from zcluster.coordination.steps import Steps, run_async
+from zcluster.client.steps import Steps, run_async
 from zcluster.errors import Closed
 
 T = TypeVar("T")

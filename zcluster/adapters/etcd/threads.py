@@ -19,7 +19,7 @@ from zcluster.adapters.etcd.watches import LazyFeed
 from zcluster.client.kv.backend import Backend
 from zcluster.client.kv.lease import HeldLease, Lease
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops
-from zcluster.coordination.steps import Steps, run
+from zcluster.client.steps import Steps, run
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:

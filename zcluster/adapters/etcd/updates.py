@@ -15,7 +15,7 @@ from zcluster.base import wire
 from zcluster.base.raising import copy_error
 from zcluster.client.requests import Op, timeout_ns
 from zcluster.errors import Busy, Unknown
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 
 GRACE_S: Final = 1.0
 """A caller whose time is over waits this long for a write in flight, which may fail with a more precise error."""

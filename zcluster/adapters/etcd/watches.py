@@ -20,9 +20,9 @@ from zcluster.adapters.etcd.attempts import CLOSED, StaleToken
 from zcluster.adapters.etcd.connection import Connection, WatchStream
 from zcluster.adapters.etcd.progress import WatchProgress
 from zcluster.client.kv.watch import Reader
-from zcluster.coordination.steps import Sleep, Steps
+from zcluster.client.steps import Sleep, Steps
 from zcluster.errors import Closed, Compacted, Error, InvalidInput, NotSupported, Timeout
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 
 REOPEN_S: Final = 0.25
 REVISION_S: Final = 10.0

@@ -12,10 +12,10 @@ from zcluster.adapters.nats.connection import Connection, Work
 from zcluster.adapters.nats.streams import JetStream
 from zcluster.client.requests import timeout_ns
 from zcluster.client.standing import Receiver
-from zcluster.coordination.steps import Steps
+from zcluster.client.steps import Steps
 from zcluster.errors import NotSupported
+from zcluster.host.platform.clock import monotonic
 from zcluster.machines.streams.records import NO_STREAM, NewRecords, Page, RetentionChange, StreamInfo
-from zcluster.platform.clock import monotonic
 from zcluster.streams.backend import StreamBackend, call
 from zcluster.transport import liveness
 

@@ -24,7 +24,7 @@ from zcluster.adapters.nats.loop import LateGreeting, NatsLoop
 from zcluster.client.session import CLOSED
 from zcluster.client.shield import ThreadWakeup, interruptible, shielded
 from zcluster.errors import Closed, InvalidInput, NotRunning
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.transport import liveness
 
 T = TypeVar("T")

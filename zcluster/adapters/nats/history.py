@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, NamedTuple
 
+from zcluster.host.platform.clock import monotonic
 from zcluster.machines.streams.records import StreamInfo
-from zcluster.platform.clock import monotonic
 
 LAG_S: Final = 2.0
 """The end may be lower for this long: before NATS 2.11, a new leader answers while it still applies its log."""

@@ -32,6 +32,7 @@ from zcluster.errors import (
     TooLarge,
     Unknown,
 )
+from zcluster.host.platform.clock import monotonic
 from zcluster.machines.streams.records import (
     NO_STREAM,
     Page,
@@ -41,7 +42,6 @@ from zcluster.machines.streams.records import (
     compacted,
     milliseconds_of,
 )
-from zcluster.platform.clock import monotonic
 
 R = TypeVar("R", bound=Reply)
 

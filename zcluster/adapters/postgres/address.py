@@ -10,8 +10,8 @@ from urllib.parse import unquote
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
+from zcluster.base.text.addresses import hide_secrets
 from zcluster.errors import InvalidInput
-from zcluster.text.addresses import hide_secrets
 
 EXAMPLE: Final = "postgresql://user:password@host:5432/database"
 _SCHEMA: Final = re.compile(r"(?!pg_)[a-z_][a-z0-9_]{0,62}")

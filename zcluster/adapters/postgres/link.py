@@ -12,8 +12,8 @@ from zcluster.adapters.postgres.pool import Pool
 from zcluster.adapters.postgres.session import History, Session
 from zcluster.adapters.postgres.threads import ConnectionThread
 from zcluster.client.shield import shielded
-from zcluster.databases.connections import before_drop
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
+from zcluster.jobs.databases.connections import before_drop
 from zcluster.transport import liveness
 
 DROP_S: Final = 5.0

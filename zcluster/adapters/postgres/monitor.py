@@ -27,9 +27,9 @@ from zcluster.client.log import LOGGER
 from zcluster.client.shield import ThreadWakeup
 from zcluster.client.standing import Receiver
 from zcluster.errors import Compacted
+from zcluster.host.platform.clock import monotonic, monotonic_ns
 from zcluster.machines.streams.operations import NUMBER_MAX
 from zcluster.machines.streams.records import NO_STREAM
-from zcluster.platform.clock import monotonic, monotonic_ns
 from zcluster.streams.tails import Tail
 
 POLL_S_MIN: Final = 0.002

@@ -18,9 +18,9 @@ from zcluster.adapters.postgres.address import PostgresAddress
 from zcluster.adapters.postgres.backend import BasePostgresBackend
 from zcluster.adapters.postgres.requests import Command, Request
 from zcluster.adapters.postgres.session import Session
-from zcluster.coordination.steps import EitherKV, Steps
-from zcluster.databases.statements import Execute, parameters_of
+from zcluster.client.steps import EitherKV, Steps
 from zcluster.errors import InvalidInput, NoPermission, NotSupported
+from zcluster.jobs.databases.statements import Execute, parameters_of
 
 T = TypeVar("T")
 _DATABASE: Final = (

@@ -8,7 +8,7 @@ from collections import deque
 from typing import Final
 
 from zcluster.adapters.postgres.connection import Connection, Unavailable
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 
 IDLE_S: Final = 5.0
 """A connection that is unused this long is closed."""

@@ -9,7 +9,7 @@ from psycopg import Error, pq
 from psycopg.conninfo import conninfo_attempts, make_conninfo
 
 from zcluster.adapters.postgres.address import PostgresAddress
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 
 Options = dict[str, Any]
 """libpq's parameters for one server."""

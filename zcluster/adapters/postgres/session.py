@@ -27,7 +27,7 @@ from zcluster.adapters.postgres.pool import Pool
 from zcluster.client.log import LOGGER
 from zcluster.client.lookup import random_number
 from zcluster.errors import Conflict, Error, InvalidInput
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.transport import liveness
 
 FROZEN_S: Final = 3

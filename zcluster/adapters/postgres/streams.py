@@ -11,7 +11,7 @@ from zcluster.adapters.postgres.backend import AsyncPostgresBackend, PostgresBac
 from zcluster.adapters.postgres.requests import read_page
 from zcluster.client.shield import ThreadWakeup
 from zcluster.client.standing import Receiver
-from zcluster.coordination.steps import Steps
+from zcluster.client.steps import Steps
 from zcluster.machines.streams.operations import Fetch, Fetched, FetchedWithJumps
 from zcluster.streams.backend import StreamBackend, call
 from zcluster.streams.cluster import ClusterStreams

@@ -34,7 +34,7 @@ from zcluster.client.log import LOGGER
 from zcluster.client.requests import Ops
 from zcluster.client.shield import ThreadWakeup
 from zcluster.errors import Error, LimitReached
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 
 BATCH_OPS: Final = 2_000
 BATCH_BYTES: Final = 4 << 20

@@ -17,7 +17,7 @@ from zcluster.adapters.postgres.requests import Request
 from zcluster.adapters.postgres.session import Session
 from zcluster.client.lookup import random_number
 from zcluster.errors import Error, Unknown
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 
 REPEAT_S_MAX: Final = 3_600.0
 """A write is repeated at most this long. The server keeps its outcome for at least a day."""

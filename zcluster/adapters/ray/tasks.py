@@ -39,7 +39,7 @@ from zcluster.adapters.ray.results import OBJECT_STORE, translate
 from zcluster.adapters.results import CallbackThread, Kept
 from zcluster.adapters.tasks import Call, Outcome, TaskAdapter
 from zcluster.errors import Closed, Conflict, NotRunning, NotSupported
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.tasks.options import RAY
 
 if TYPE_CHECKING:

@@ -7,15 +7,15 @@ from collections.abc import Sequence
 from contextlib import closing
 from typing import Final
 
-from zcluster.archive import place
-from zcluster.archive.format import base_name
-from zcluster.archive.history import History
-from zcluster.archive.reading import base_names, missing, read_entries, read_histories
-from zcluster.archive.s3 import WRITER_PATIENCE_S
-from zcluster.archive.target import Target
+from zcluster.admin.archive import place
+from zcluster.admin.archive.format import base_name
+from zcluster.admin.archive.history import History
+from zcluster.admin.archive.reading import base_names, missing, read_entries, read_histories
+from zcluster.admin.archive.s3 import WRITER_PATIENCE_S
+from zcluster.admin.archive.target import Target
 from zcluster.config import ClusterSpec
 from zcluster.errors import Error
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.system import archive_control, archive_progress
 from zcluster.system.archive_progress import ArchiveProgress
 

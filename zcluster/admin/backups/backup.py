@@ -25,6 +25,7 @@ import msgspec
 
 import zcluster
 from zcluster import config, events
+from zcluster.adapters import ADAPTERS, holds_streams, needs
 from zcluster.admin.access import Access
 from zcluster.admin.backups import redeploy
 from zcluster.admin.operations import ask_leader, resolve
@@ -33,10 +34,9 @@ from zcluster.base.owned_files import ReadFile
 from zcluster.base.types import Index
 from zcluster.client.requests import timeout_ns
 from zcluster.config import ClusterSpec
-from zcluster.connecting import ADAPTERS, holds_streams, needs
 from zcluster.errors import Degraded, InvalidInput, NotSupported, Timeout
+from zcluster.host.platform.clock import monotonic
 from zcluster.node.backup import BARRIER, manifest_of, open_for_backup
-from zcluster.platform.clock import monotonic
 from zcluster.storage import backup_file
 from zcluster.storage.backup_file import Manifest, Progress
 from zcluster.storage.checkpoint import CheckpointReader

@@ -16,7 +16,6 @@ from typing import IO, Final
 from msgspec.structs import replace
 
 import zcluster
-from zcluster import platform
 from zcluster.adapters.postgres import schema
 from zcluster.adapters.postgres.address import parse
 from zcluster.adapters.postgres.batches import SETTINGS
@@ -26,6 +25,7 @@ from zcluster.base.owned_files import FileSet, OwnedFile, ReadAt, ReadFile
 from zcluster.base.types import Configuration, SnapshotMeta
 from zcluster.config import ClusterSpec, Settings, highest_value, to_stored
 from zcluster.errors import Error, InvalidInput
+from zcluster.host import platform
 from zcluster.machines.kv import sections as key_sections
 from zcluster.machines.kv.keymap import View
 from zcluster.machines.kv.leases import OWN, Leases

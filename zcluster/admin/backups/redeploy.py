@@ -16,8 +16,8 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from zcluster.admin.status.job_problems import redeploy_fix
 from zcluster.base.problems import text
-from zcluster.status.job_problems import redeploy_fix
 from zcluster.storage.backup_file import MANIFEST_BYTES_MAX, Manifest
 from zcluster.system import deployments
 from zcluster.system.deployments import Declared, Deployment

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 import msgspec
 
 from zcluster.admin.cluster import Cluster
-from zcluster.status.records import ConsumerStatus, ServiceStatus
-from zcluster.status.replies import JobRunner
+from zcluster.admin.status.records import ConsumerStatus, ServiceStatus
+from zcluster.admin.status.replies import JobRunner
 from zcluster.system import deployments
 from zcluster.system.deployments import ConsumerReport, Deployment
 

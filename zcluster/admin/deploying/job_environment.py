@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from zcluster.errors import InvalidInput
-from zcluster.release.starting import same_release, without_snapshot
+from zcluster.host.release.starting import same_release, without_snapshot
 from zcluster.system.env_file import read_env_file
 from zcluster.system.kept_variables import INHERITED_VARIABLE, restore_inherited
 

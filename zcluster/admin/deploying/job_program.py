@@ -38,27 +38,27 @@ from contextlib import ExitStack, suppress
 from types import ModuleType
 from typing import Final, NamedTuple
 
-from zcluster import platform
 from zcluster.admin.deploying import shared_descriptors
 from zcluster.admin.deploying.known_import import KnownImport, change_times
 from zcluster.admin.deploying.shared_descriptors import LISTENER, SOCKET_PAIR
 from zcluster.apps.consumers import Consumer
 from zcluster.apps.contents import Contents
+from zcluster.base.text.formatting import shorten
 from zcluster.config import ClusterSpec
 from zcluster.errors import Conflict, InvalidInput
+from zcluster.host import platform
+from zcluster.host.release.keeping import keep
 from zcluster.jobs.model import definition
 from zcluster.jobs.model.definition import Function
 from zcluster.jobs.processes import NotReady
 from zcluster.jobs.runner.job_runner import require_workers
 from zcluster.jobs.runner.launch import Fork
 from zcluster.jobs.workflow.logs import use_default_handler
-from zcluster.release.keeping import keep
 from zcluster.services.definition import Service
-from zcluster.shipping.setup import own_modules
 from zcluster.system import deployments
+from zcluster.tasks.shipping.setup import own_modules
 from zcluster.tasks.worker import fork_safety
 from zcluster.tasks.worker.spares import Purpose
-from zcluster.text.formatting import shorten
 
 NAMES_CHARACTERS_MAX: Final = 200
 

@@ -30,20 +30,20 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 import zcluster
-from zcluster import platform
 from zcluster.admin.deploying import known_import
 from zcluster.admin.deploying.job_environment import JobEnvironment
 from zcluster.admin.deploying.job_program import Start, load, log_to_stderr
 from zcluster.api import new_client
 from zcluster.apps.application import Application
+from zcluster.base.text.escaping import escape_lines
 from zcluster.config import load_spec, place_of
 from zcluster.errors import Conflict, Error, InvalidInput
+from zcluster.host import platform
 from zcluster.jobs.processes import NotReady
 from zcluster.system import deployments, log_streams
 from zcluster.system.deployments import Deployment, Report
 from zcluster.system.entry import check_arguments
 from zcluster.tasks.protocol import OUTPUT_JOBS_LOG, PROTOCOL
-from zcluster.text.escaping import escape_lines
 from zcluster.transport import marks
 from zcluster.transport.liveness import exit_with_owner
 

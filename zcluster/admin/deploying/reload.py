@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Final, NoReturn
 
-from zcluster.shipping.script import is_installed
+from zcluster.tasks.shipping.script import is_installed
 
 POLL_S: Final = 0.3
 

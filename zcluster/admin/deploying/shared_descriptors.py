@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from zcluster import platform
+from zcluster.host import platform
 
 LISTENER: Final = "a listening socket"
 SOCKET_PAIR: Final = "an event loop or a socket pair"

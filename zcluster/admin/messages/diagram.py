@@ -15,10 +15,10 @@ from typing import Final, NamedTuple
 from zcluster.admin.messages.drawing import BLUE, GREEN, GREY, ORANGE, PINK, PURPLE, Arrow, Drawing, Row, Sign, total
 from zcluster.admin.messages.folding import ROWS_MAX, SHORT, fold
 from zcluster.admin.messages.records import HEARTBEATS, Mark, Message
+from zcluster.base.text import engine_words as words
+from zcluster.base.text.formatting import plural
 from zcluster.config import Settings
 from zcluster.system.message_notes import CLIENTS
-from zcluster.text import engine_words as words
-from zcluster.text.formatting import plural
 
 KEY: Final = "Pink: clients. Purple: election. Blue: replication. Green: disk. Orange: fault, or not on disk."
 ENTRIES: Final = frozenset({"AppendRequest", "Accept"})

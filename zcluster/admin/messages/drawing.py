@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from zcluster.text.svg import LINE_HEIGHT, MARGIN, Picture, Place
+from zcluster.base.text.svg import LINE_HEIGHT, MARGIN, Picture, Place
 
 TEXT_WIDTH: Final = 80
 COLUMN_WIDTH: Final = 6

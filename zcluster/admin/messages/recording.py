@@ -15,14 +15,15 @@ from typing import Any, ClassVar, Final, Self
 
 import msgspec
 
-from zcluster import config, events, platform
+from zcluster import config, events
 from zcluster.admin.access import Access
 from zcluster.admin.messages.drawing import Drawing
 from zcluster.admin.messages.records import HEARTBEATS, Mark, Message
 from zcluster.base.types import MS, NEVER, SECOND, Nanoseconds
 from zcluster.errors import Conflict, NotRunning, StorageError
-from zcluster.guest.unfaked import os
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host import platform
+from zcluster.host.guest.unfaked import os
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.system import outsiders
 
 NOTES_MAX: Final = 100_000

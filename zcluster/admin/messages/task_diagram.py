@@ -13,10 +13,10 @@ from zcluster.admin.messages.drawing import BLUE, GREEN, GREY, ORANGE, PINK, PUR
 from zcluster.admin.messages.folding import ROWS_MAX, fold
 from zcluster.admin.messages.records import Bypassed, Mark, Message, TaskMark, TaskMessage
 from zcluster.admin.messages.task_matching import REPEATED
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import nanoseconds_text, plural
 from zcluster.base.types import MS
 from zcluster.system.message_notes import CLIENTS, HANDED_BACK
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import nanoseconds_text, plural
 
 KEY: Final = "Pink: clients. Blue: choice of a worker. Green: result. Purple: bypass. Orange: fault."
 RULES: Final = {

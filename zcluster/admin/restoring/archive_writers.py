@@ -9,15 +9,15 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from zcluster import config
+from zcluster.admin.archive.history import History, Moment
+from zcluster.admin.archive.reading import Tell
+from zcluster.admin.archive.replay import Located
 from zcluster.admin.backups.archive_check import absence_from
 from zcluster.admin.cluster import Cluster
-from zcluster.archive.history import History, Moment
-from zcluster.archive.reading import Tell
-from zcluster.archive.replay import Located
+from zcluster.admin.status.archive import PROMISED_S, ArchiveStatus
 from zcluster.base.types import MS
 from zcluster.errors import DamagedBackup, Error
-from zcluster.platform.clock import monotonic
-from zcluster.status.archive import PROMISED_S, ArchiveStatus
+from zcluster.host.platform.clock import monotonic
 from zcluster.system import archive_control, archive_progress
 from zcluster.system.archive_progress import ArchiveProgress
 

@@ -37,14 +37,15 @@ from zcluster.admin.restoring.restore import Copying, seed_cluster
 from zcluster.base.history import extended, first_difference, history_of
 from zcluster.base.owned_files import OwnedFile
 from zcluster.base.problems import HISTORY_CAUSES, history_fixes, text
+from zcluster.base.text.formatting import plural
 from zcluster.base.types import PAXOS, History, Index, Term
 from zcluster.config import ClusterSpec, Settings, save_spec, with_fitting_quorum
 from zcluster.consensus.quorum import service_quorum_size
 from zcluster.errors import Conflict, Error, InvalidInput, StorageError
+from zcluster.host.platform.clock import monotonic
 from zcluster.node.backup import Rebuilt, SeedState, file_directories, rebuild
 from zcluster.node.histories import is_in_log
 from zcluster.node.start import open_node_store, witness_for
-from zcluster.platform.clock import monotonic
 from zcluster.storage.disk import DIVERGED_PREFIX, LOST_AND_FOUND, PosixDisk
 from zcluster.storage.files import FILES, file_name
 from zcluster.storage.recover import WAL, RecoveredStore
@@ -54,7 +55,6 @@ from zcluster.system import archive_control, deployments, outsiders
 from zcluster.system.mounts import is_mount_point
 from zcluster.system.process import boot_id
 from zcluster.system.shared_data import read_addresses
-from zcluster.text.formatting import plural
 
 SOUND: Final = "sound"
 DAMAGED: Final = "damaged"

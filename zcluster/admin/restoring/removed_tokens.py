@@ -11,10 +11,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from zcluster.admin.archive.history import Moment
+from zcluster.admin.archive.reading import Tell, silent
+from zcluster.admin.archive.replay import Located, replay_to
 from zcluster.admin.restoring.archive_writers import local_clusters
-from zcluster.archive.history import Moment
-from zcluster.archive.reading import Tell, silent
-from zcluster.archive.replay import Located, replay_to
 from zcluster.base.wire import OP_DELETE
 from zcluster.errors import Error
 from zcluster.gateway.tokens import PREFIX

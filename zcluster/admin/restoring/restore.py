@@ -35,8 +35,12 @@ from typing import IO, Any, BinaryIO, Final, NamedTuple
 
 import msgspec
 
-from zcluster import config, events, platform
+from zcluster import config, events
 from zcluster.admin import lifecycle
+from zcluster.admin.archive.history import Moment
+from zcluster.admin.archive.reading import Tell, silent
+from zcluster.admin.archive.replay import locate, replay_to
+from zcluster.admin.archive.target import as_archive
 from zcluster.admin.backups import redeploy
 from zcluster.admin.backups.archiving import prepare_archive
 from zcluster.admin.cluster import Cluster
@@ -44,14 +48,14 @@ from zcluster.admin.directory import ASIDE, MADE, Aside, check_balance, create, 
 from zcluster.admin.operations import Progress as Steps
 from zcluster.admin.restoring.archive_writers import refuse_incomplete
 from zcluster.admin.restoring.removed_tokens import TokenNames, drop_removed_tokens, tokens_at_end
-from zcluster.archive.history import Moment
-from zcluster.archive.reading import Tell, silent
-from zcluster.archive.replay import locate, replay_to
-from zcluster.archive.target import as_archive
 from zcluster.base.owned_files import OwnedFile
+from zcluster.base.text.addresses import hide_secrets
+from zcluster.base.text.formatting import size_text
 from zcluster.base.types import MS
 from zcluster.config import ClusterSpec, NodeSpec, Settings, from_stored, make_settings, save_spec, with_fitting_quorum
 from zcluster.errors import Conflict, DamagedBackup, Error, InvalidInput, StorageError
+from zcluster.host import platform
+from zcluster.host.platform.clock import monotonic
 from zcluster.machines.kv.store import KvStore
 from zcluster.machines.snapshot import summarize
 from zcluster.machines.streams.service import Streams
@@ -59,15 +63,12 @@ from zcluster.machines.streams.setbacks import with_pause, without_pauses
 from zcluster.node.backup import SeedState, from_backup, seed_nodes
 from zcluster.node.first_revision import first_revision
 from zcluster.node.memory import default_quota
-from zcluster.platform.clock import monotonic
 from zcluster.storage.backup_file import Manifest, copy_backup, open_backup
 from zcluster.storage.disk import PosixDisk
 from zcluster.system import archive_control, deployments, run_files
 from zcluster.system.deployments import Deployment
 from zcluster.system.mounts import is_mount_point
 from zcluster.system.shared_data import OWN_DATA, Addresses, write_addresses
-from zcluster.text.addresses import hide_secrets
-from zcluster.text.formatting import size_text
 
 DESCRIPTORS: Final = Path(platform.DESCRIPTORS)
 

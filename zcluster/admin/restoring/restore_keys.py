@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from zcluster.archive.reading import Tell
+from zcluster.admin.archive.reading import Tell
 from zcluster.base.operations import TABLE
 from zcluster.base.types import MS
 from zcluster.base.wire import KEY_IS_LEASED, OP_TTL, TTL_MS_MIN

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import click
 
+from zcluster.base.text.escaping import escape
 from zcluster.cli.bench.compare import compare
 from zcluster.cli.bench.shared import (
     BOTH,
@@ -24,7 +25,6 @@ from zcluster.cli.main import VerbGroup
 from zcluster.cli.shared.app import App
 from zcluster.cli.shared.arguments import DURATION, Size, file_option, output_option
 from zcluster.cli.shared.signals import on_termination
-from zcluster.text.escaping import escape
 
 load_options = together(
     click.option(

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from zcluster.base.text.escaping import escape
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import CHECK_FAILED, App, pass_app
 from zcluster.cli.shared.arguments import SHARE
-from zcluster.text.escaping import escape
 
 if TYPE_CHECKING:
     from zcluster.bench.comparison import Saved

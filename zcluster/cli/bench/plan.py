@@ -15,6 +15,8 @@ from typing import Any, Final, NamedTuple
 import click
 
 from zcluster.admin.directory import check_balance
+from zcluster.admin.status.records import Capacity
+from zcluster.base.text.escaping import escape
 from zcluster.bench.balancing import policy_names
 from zcluster.bench.failover import KILL
 from zcluster.bench.function import FunctionWork, connecting_to
@@ -35,9 +37,7 @@ from zcluster.cli.work.submit import load_function, parse_argument
 from zcluster.config import ENGINES, NodeSpec, Settings, check_accept_quorum, find_directory, make_settings
 from zcluster.errors import InvalidInput
 from zcluster.node.memory import default_quota
-from zcluster.status.records import Capacity
 from zcluster.system.setting_changes import check_preferred
-from zcluster.text.escaping import escape
 
 SETTINGS: Final = Settings.__struct_fields__
 LOAD_OPTIONS: Final = (

@@ -7,6 +7,9 @@ from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Any
 
+from zcluster.base.text.engine_words import leader_word
+from zcluster.base.text.escaping import escape, escape_lines
+from zcluster.base.text.formatting import plural
 from zcluster.bench import balancing, engines, pictures, verdicts
 from zcluster.bench.comparison import RECOVERY, RESTART
 from zcluster.bench.loops import Result
@@ -41,9 +44,6 @@ from zcluster.cli.shared.app import CHECK_FAILED, App
 from zcluster.cli.shared.arguments import write_result, write_text
 from zcluster.config import FALLBACK_BALANCE
 from zcluster.errors import Error
-from zcluster.text.engine_words import leader_word
-from zcluster.text.escaping import escape, escape_lines
-from zcluster.text.formatting import plural
 
 
 class Layout(Enum):

@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from zcluster.base.text.engine_words import leader_word
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import plural, width
 from zcluster.bench import balancing, rounds
 from zcluster.bench.failover import FAULT_WORDS, Outage, load_seconds
 from zcluster.bench.loops import Load, OnProgress, Progress, Result
@@ -24,9 +27,6 @@ from zcluster.cli.bench.shared import FAILOVERS, POLICY_WORKERS, check_belongs_t
 from zcluster.cli.shared.app import App, check_reader
 from zcluster.cli.shared.settings import warn_of_unused
 from zcluster.config import BALANCERS, WORKERS_MAX
-from zcluster.text.engine_words import leader_word
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import plural, width
 
 if TYPE_CHECKING:
     from zcluster.api import Client

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from zcluster.base.text.escaping import escape
 from zcluster.cli.shared.app import App
 from zcluster.cli.shared.arguments import STREAM, Size, file_option, write_text
 from zcluster.config import find_directory
 from zcluster.errors import InvalidInput
-from zcluster.text.escaping import escape
 
 if TYPE_CHECKING:
     from zcluster.bench import Result

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import plural
 from zcluster.cli.bench.shared import (
     BOTH,
     POLICY_WORKERS,
@@ -36,8 +38,6 @@ from zcluster.cli.shared.arguments import (
     write_result,
     write_text,
 )
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
     from zcluster.bench import Objective, Progress, Result

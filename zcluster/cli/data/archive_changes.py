@@ -17,13 +17,15 @@ from typing import IO, Any, Final
 import click
 
 from zcluster import config
+from zcluster.admin.archive.changes import STATES_MAX, Change, Gap, Query, Undo, list_changes
+from zcluster.admin.archive.history import EPOCH, History, Moment, time_text
+from zcluster.admin.archive.reading import read_histories
+from zcluster.admin.archive.replay import Source
+from zcluster.admin.archive.target import Target
 from zcluster.admin.directory import staging_directory
 from zcluster.admin.restoring.archive_writers import wait_for_archivers
-from zcluster.archive.changes import STATES_MAX, Change, Gap, Query, Undo, list_changes
-from zcluster.archive.history import EPOCH, History, Moment, time_text
-from zcluster.archive.reading import read_histories
-from zcluster.archive.replay import Source
-from zcluster.archive.target import Target
+from zcluster.base.text.escaping import escape, shell_line
+from zcluster.base.text.formatting import plural
 from zcluster.cli.data.backup import progress_lines
 from zcluster.cli.shared.app import VERSION, App, json_line
 from zcluster.cli.shared.arguments import parse_duration, parse_moment
@@ -31,8 +33,6 @@ from zcluster.cli.shared.values import line_text
 from zcluster.errors import DamagedBackup, InvalidInput
 from zcluster.gateway.tokens import RESERVED
 from zcluster.storage.disk import storage_error
-from zcluster.text.escaping import escape, shell_line
-from zcluster.text.formatting import plural
 
 COPY_BYTES: Final = 1 << 20
 _time_text = lru_cache(maxsize=1)(time_text)

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
 
+from zcluster.base.text.addresses import POSTGRES_PREFIXES
+from zcluster.base.text.formatting import plural, size_text
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, complete_selector
-from zcluster.text.addresses import POSTGRES_PREFIXES
-from zcluster.text.formatting import plural, size_text
 
 if TYPE_CHECKING:
     from zcluster.storage.backup_file import Manifest

@@ -98,8 +98,8 @@ def _why_late(app: App, late: Timeout) -> Error:
         return late
     try:
         from zcluster.admin.cluster import Cluster
-        from zcluster.status.judge import may_have_quorum
-        from zcluster.status.records import NO_QUORUM
+        from zcluster.admin.status.judge import may_have_quorum
+        from zcluster.admin.status.records import NO_QUORUM
 
         status = Cluster(app.connected_to).describe()
     except Error, OSError, ImportError:  # an import fails if no descriptor is left

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING
 
 import click
 
+from zcluster.base.text.formatting import plain_table
 from zcluster.cli.data.backup import show_copying
 from zcluster.cli.data.restore import show_inactive_deployments
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, complete_selector
-from zcluster.text.formatting import plain_table
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

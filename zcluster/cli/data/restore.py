@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
 
+from zcluster.base.text.escaping import escape, shell_line
 from zcluster.cli.data.backup import (
     STDIO,
     backup_source,
@@ -29,11 +30,10 @@ from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, parse_moment
 from zcluster.cli.shared.settings import setting_option, warn_of_unused
 from zcluster.config import BALANCE_CHOICES
-from zcluster.text.escaping import escape, shell_line
 
 if TYPE_CHECKING:
+    from zcluster.admin.archive.history import Moment
     from zcluster.admin.cluster import Cluster
-    from zcluster.archive.history import Moment
     from zcluster.config import Settings
     from zcluster.storage.backup_file import Manifest
 
@@ -131,7 +131,7 @@ def restore(
       zcluster restore ARCHIVE --keys users/      # into the running cluster
       zcluster -c postgresql://db/shop restore monday.zb
     """
-    from zcluster.connecting import is_address
+    from zcluster.adapters import is_address
 
     given = {name: value for name, value in flags.items() if value is not None}
     if only_check and (prefix is not None or not is_address(app.name)):
@@ -164,8 +164,8 @@ def restore(
 
 
 def _restore_whole(app: App, file: str, source: Path | BinaryIO | Moment, given: dict[str, Any], wait_s: float) -> None:
+    from zcluster.admin.archive.history import Moment
     from zcluster.admin.backups import redeploy
-    from zcluster.archive.history import Moment
     from zcluster.cli.shared.startup import show_ending
 
     began = time.monotonic()
@@ -188,8 +188,8 @@ def _restore_cluster(
     app: App, source: Path | BinaryIO | Moment, given: dict[str, Any], wait_s: float, notes: Notes
 ) -> tuple[Cluster, dict[str, Any], Manifest]:
     """Create and start the new cluster, and show each step. After Ctrl-C, say so if the cluster keeps running."""
+    from zcluster.admin.archive.history import time_text
     from zcluster.admin.restoring import restore
-    from zcluster.archive.history import time_text
     from zcluster.cli.shared.startup import StepReporter
 
     made = False
@@ -230,8 +230,8 @@ def _source(
     only_missing: bool = False,
 ) -> Path | BinaryIO | Moment:
     """Return the backup to read, or the moment in an archive."""
-    from zcluster.archive.history import Moment
-    from zcluster.archive.target import as_archive
+    from zcluster.admin.archive.history import Moment
+    from zcluster.admin.archive.target import as_archive
 
     address = None if file == STDIO else as_archive(file)
     if address is None:
@@ -249,7 +249,7 @@ def _source(
 
 
 def _parse_time(text: str, moment: Moment) -> int:
-    from zcluster.archive.history import EPOCH
+    from zcluster.admin.archive.history import EPOCH
 
     try:
         local = parse_moment(text)

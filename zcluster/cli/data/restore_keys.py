@@ -11,12 +11,14 @@ from typing import BinaryIO, Final
 import click
 
 from zcluster import config
+from zcluster.admin.archive.history import Moment, time_text
+from zcluster.admin.archive.replay import locate, replay_to
 from zcluster.admin.directory import staging_directory
 from zcluster.admin.restoring.archive_writers import wait_for_archivers
 from zcluster.admin.restoring.restore import load_backup
 from zcluster.admin.restoring.restore_keys import Differences, KeyRestore, SavedKeys, Written, saved_keys
-from zcluster.archive.history import Moment, time_text
-from zcluster.archive.replay import locate, replay_to
+from zcluster.base.text.escaping import escape, shell_line
+from zcluster.base.text.formatting import plural
 from zcluster.cli.data.backup import progress_lines, show_copying
 from zcluster.cli.data.restore_notes import Notes
 from zcluster.cli.shared.app import App
@@ -24,8 +26,6 @@ from zcluster.cli.shared.values import line_text, not_found
 from zcluster.errors import Conflict, Error, InvalidInput, NotSupported
 from zcluster.gateway.tokens import RESERVED
 from zcluster.storage.backup_file import Manifest
-from zcluster.text.escaping import escape, shell_line
-from zcluster.text.formatting import plural
 
 SHOWN_MAX: Final = 20
 """Keys that are listed under one heading, unless -v is given."""

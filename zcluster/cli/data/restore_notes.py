@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, BinaryIO
 
+from zcluster.base.text.escaping import escape, shell_line
+from zcluster.base.text.formatting import plural
 from zcluster.cli.data.backup import manifest_fields
-from zcluster.text.escaping import escape, shell_line
-from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from zcluster.admin.archive.history import Moment
     from zcluster.admin.restoring.restore import Findings
-    from zcluster.archive.history import Moment
     from zcluster.cli.shared.app import App
     from zcluster.storage.backup_file import Manifest
 
@@ -47,7 +47,7 @@ class Notes:
 
     def fields(self, file: str, source: Path | BinaryIO | Moment, manifest: Manifest) -> dict[str, Any]:
         """Return the fields of --json that say what was read."""
-        from zcluster.archive.history import Moment, time_text
+        from zcluster.admin.archive.history import Moment, time_text
 
         restored = {**manifest_fields(file, manifest), "time": time_text(manifest.created_ms)}
         if isinstance(source, Moment):

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from zcluster.base.text.addresses import hide_secrets
+from zcluster.base.text.formatting import plural
 from zcluster.cli.data.backup import backup_source, counted_progress, manifest_fields
-from zcluster.text.addresses import hide_secrets
-from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
     from zcluster.cli.shared.app import App

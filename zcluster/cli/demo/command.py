@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from zcluster.base.text import engine_words as words
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import CHECK_FAILED, App, pass_app, styled
-from zcluster.text import engine_words as words
 
 if TYPE_CHECKING:
     from zcluster.admin.local import LocalCluster

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from zcluster.base.text.formatting import plural, seconds_text
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import CHECK_FAILED, DEGRADED, App, check_reader, pass_app
 from zcluster.cli.shared.app import INTERRUPTED as EXIT_INTERRUPTED
@@ -20,7 +21,6 @@ from zcluster.cli.shared.arguments import DURATION, STREAM, take_output
 from zcluster.cli.shared.signals import on_termination
 from zcluster.cli.simulate.check import VERDICT_CODES, verdict_fields, verdict_lines
 from zcluster.errors import NotRunning
-from zcluster.text.formatting import plural, seconds_text
 
 if TYPE_CHECKING:
     from zcluster.chaos.run import Done

@@ -6,10 +6,10 @@ from typing import Any
 
 import click
 
+from zcluster.base.text.formatting import seconds_text
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, complete_selector
-from zcluster.text.formatting import seconds_text
 
 for_option = click.option(
     "--for",
@@ -70,8 +70,8 @@ def partition(
         done = cluster.isolate(isolate, direction=direction, seconds=seconds, persist=persist)
     else:
         done = cluster.partition(*sides, bridge=bridge, direction=direction, seconds=seconds, persist=persist)
+    from zcluster.admin.status.network import Network, explain_network
     from zcluster.base.problems import text
-    from zcluster.status.network import Network, explain_network
 
     for problem in explain_network(Network(cuts=[(a, b) for a, b in done["cuts"]]), list(cluster.nodes)):
         app.say(text(problem))

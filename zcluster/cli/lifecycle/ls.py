@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from zcluster.base.text.formatting import plain_table, size_text
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
-from zcluster.text.formatting import plain_table, size_text
 
 
 @verb("ls")

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import click
 
+from zcluster.base.text.escaping import escape
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, nodes_argument
 from zcluster.cli.shared.environments import warn_of_temporary_environment
 from zcluster.cli.shared.settings import warn_of_unused
-from zcluster.text.escaping import escape
 
 
 @verb("restart")

@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING
 
 import click
 
+from zcluster.base.text.formatting import plural
 from zcluster.cli.lifecycle.start import warn_of_kept_files
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION
 from zcluster.cli.shared.cores import WorkerCount, parse_workers, workers_per_node
-from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster
+    from zcluster.admin.status.records import ActorStatus
     from zcluster.base.problems import ChangeStep
-    from zcluster.status.records import ActorStatus
 
 
 @verb("scale")
@@ -128,9 +128,9 @@ def confirm_evictions(app: App, cluster: Cluster, nodes: int | None, workers: in
     Raises:
         click.Abort: The user has declined.
     """
+    from zcluster.admin.status import overview
+    from zcluster.base.text.escaping import escape
     from zcluster.config import make_settings
-    from zcluster.status import overview
-    from zcluster.text.escaping import escape
 
     settings = cluster.spec.settings
     kept = make_settings(

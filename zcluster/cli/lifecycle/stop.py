@@ -6,10 +6,10 @@ from typing import Final
 
 import click
 
+from zcluster.base.text.escaping import escape
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION, nodes_argument
-from zcluster.text.escaping import escape
 
 KEEP_STOPPED: Final = {
     "jobs": "jobs undeploy",

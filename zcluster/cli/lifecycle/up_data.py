@@ -7,17 +7,17 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, cast
 from urllib.parse import parse_qsl, urlencode
 
+from zcluster.adapters import ADAPTERS, check_stream_address, holds_streams
 from zcluster.admin.cluster import Cluster
 from zcluster.api import Client, connect
+from zcluster.base.text.addresses import POSTGRES_PREFIXES, STORE_PREFIXES, hide_secrets
+from zcluster.base.text.formatting import plural
 from zcluster.cli.shared.app import App
-from zcluster.connecting import ADAPTERS, check_stream_address, holds_streams
 from zcluster.errors import Error, InvalidInput, NotRunning
 from zcluster.moving import mark
 from zcluster.system import libpq_variables
 from zcluster.system.outsiders import require_owner
 from zcluster.system.shared_data import OWN_DATA, Addresses, read_addresses
-from zcluster.text.addresses import POSTGRES_PREFIXES, STORE_PREFIXES, hide_secrets
-from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
     from zcluster.adapters.postgres.backend import PostgresBackend

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from zcluster.cli.shared.app import App, pause
 from zcluster.cli.shared.archiving import plan_stop, warn_of_incomplete_archive
 from zcluster.cli.shared.signals import on_termination
-from zcluster.release.keeping import keep
+from zcluster.host.release.keeping import keep
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster

@@ -11,10 +11,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from zcluster.admin.status.replies import SupervisorReply
 from zcluster.base.backoff import backoff
 from zcluster.config import LEAVING
 from zcluster.errors import Error
-from zcluster.status.replies import SupervisorReply
 from zcluster.system.ask import ask_status
 
 if TYPE_CHECKING:

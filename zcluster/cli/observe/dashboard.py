@@ -8,9 +8,9 @@ from contextlib import ExitStack, contextmanager
 
 import click
 
-from zcluster import platform
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
+from zcluster.host import platform
 
 
 @verb("dashboard")
@@ -31,9 +31,9 @@ def dashboard(app: App, port: int, no_open: bool, read_only: bool, no_faults: bo
     The server listens on 127.0.0.1, and rejects a foreign Host or Origin. Its /metrics requires a separate secret,
     which opens nothing else.
     """
+    from zcluster.cli.dashboard.server import Dashboard
+    from zcluster.cli.dashboard.view import Language
     from zcluster.cli.observe.events import sentence
-    from zcluster.dashboard.server import Dashboard
-    from zcluster.dashboard.view import Language
 
     cluster = app.cluster()
     language = Language(app.command, sentence)

@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
+from zcluster.base.text.addresses import POSTGRES_PREFIXES
+from zcluster.base.text.formatting import size_text
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import CHECK_FAILED, App, pass_app, styled
 from zcluster.cli.shared.signals import on_termination
-from zcluster.platform import WHY_PORTABLE, allowed_processors, boot_id, sync, sync_data
+from zcluster.host.platform import WHY_PORTABLE, allowed_processors, boot_id, sync, sync_data
 from zcluster.system.mounts import IN_MEMORY, file_system
-from zcluster.text.addresses import POSTGRES_PREFIXES
-from zcluster.text.formatting import size_text
 
 if TYPE_CHECKING:
     from zcluster.config import ClusterSpec, Settings
@@ -85,7 +85,7 @@ def check_pidfd() -> Finding:
 
 def check_facilities() -> Finding:
     """Try each facility of the platform, in the mode that is in use."""
-    from zcluster.platform.trials import TRIALS
+    from zcluster.host.platform.trials import TRIALS
 
     failures = []
     for name, trial in TRIALS.items():

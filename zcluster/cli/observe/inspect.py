@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from zcluster.admin.status.inspection import CheckpointFile, Follower, Inspection, StoredSegments
+from zcluster.admin.status.plain import plain
+from zcluster.admin.status.replies import FaultRule, NodeReply, SegmentFiles
+from zcluster.base.text import engine_words as words
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import age_text, count_text, plural, size_text
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import complete_selector
-from zcluster.status.inspection import CheckpointFile, Follower, Inspection, StoredSegments
-from zcluster.status.plain import plain
-from zcluster.status.replies import FaultRule, NodeReply, SegmentFiles
-from zcluster.text import engine_words as words
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import age_text, count_text, plural, size_text
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster

@@ -22,16 +22,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from zcluster.admin.status.plain import plain
 from zcluster.base.problems import NAMED_WORKERS_MAX, PROBLEMS, Problem, text
-from zcluster.cli.main import VERBS, verb
-from zcluster.cli.shared.app import App, pass_app, pause, styled
-from zcluster.cli.shared.arguments import DURATION
-from zcluster.cli.shared.environments import warn_of_deleted_environment, warn_of_temporary_environment
-from zcluster.platform.clock import monotonic
-from zcluster.status.plain import plain
-from zcluster.text import engine_words as words
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import (
+from zcluster.base.text import engine_words as words
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import (
     age_text,
     count_text,
     nanoseconds_text,
@@ -42,15 +37,20 @@ from zcluster.text.formatting import (
     size_text,
     width,
 )
-from zcluster.text.wrapping import wrap
+from zcluster.base.text.wrapping import wrap
+from zcluster.cli.main import VERBS, verb
+from zcluster.cli.shared.app import App, pass_app, pause, styled
+from zcluster.cli.shared.arguments import DURATION
+from zcluster.cli.shared.environments import warn_of_deleted_environment, warn_of_temporary_environment
+from zcluster.host.platform.clock import monotonic
 
 if TYPE_CHECKING:
     from rich.console import Console, Group
     from rich.text import Text
 
     from zcluster.admin.cluster import Cluster
-    from zcluster.status.records import ConsumerStatus, NodeStatus, ServiceStatus, Status
-    from zcluster.status.replies import GatewayProcess
+    from zcluster.admin.status.records import ConsumerStatus, NodeStatus, ServiceStatus, Status
+    from zcluster.admin.status.replies import GatewayProcess
 
 
 WATCH_S: Final = 0.5

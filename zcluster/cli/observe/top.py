@@ -22,19 +22,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from zcluster.admin.status import overview
+from zcluster.admin.status.plain import Record, plain
+from zcluster.admin.status.programs import policy_text, program_name
+from zcluster.admin.status.records import JobFunction, Status
+from zcluster.admin.status.replies import FunctionAccount, ProgramTasks, RouterReply, RunningTask
 from zcluster.base.problems import NAMED_WORKERS_MAX
+from zcluster.base.text import engine_words as words
+from zcluster.base.text.formatting import natural_key, plain_table, span_text
 from zcluster.cli.main import verb
 from zcluster.cli.observe.status import colored, draw_live, labelled, make_console, status_text
 from zcluster.cli.shared.app import App, pass_app, pause
 from zcluster.errors import Degraded
 from zcluster.events import Event
-from zcluster.status import overview
-from zcluster.status.plain import Record, plain
-from zcluster.status.programs import policy_text, program_name
-from zcluster.status.records import JobFunction, Status
-from zcluster.status.replies import FunctionAccount, ProgramTasks, RouterReply, RunningTask
-from zcluster.text import engine_words as words
-from zcluster.text.formatting import natural_key, plain_table, span_text
 
 if TYPE_CHECKING:
     from rich.console import Console, Group

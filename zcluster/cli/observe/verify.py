@@ -7,13 +7,13 @@ from functools import partial
 
 import click
 
+from zcluster.admin.status.plain import plain
+from zcluster.admin.status.replies import FileCheck
+from zcluster.base.text.formatting import plain_table, plural, size_text
 from zcluster.cli.main import verb
 from zcluster.cli.observe.inspect import show_reading
 from zcluster.cli.shared.app import CHECK_FAILED, DEGRADED, App, pass_app
 from zcluster.cli.shared.arguments import DURATION
-from zcluster.status.plain import plain
-from zcluster.status.replies import FileCheck
-from zcluster.text.formatting import plain_table, plural, size_text
 
 
 @verb("verify")

@@ -1,7 +1,7 @@
 """`App`: the state that every command receives: the global options, the chosen cluster, and the output methods.
 
 Invariant: with --json exactly one object reaches standard output, through `emit`; `main` uses it for errors too. All
-human-readable text is escaped on output (`zcluster.text.escaping`); only `styled` can add colours. On a terminal,
+human-readable text is escaped on output (`zcluster.base.text.escaping`); only `styled` can add colours. On a terminal,
 prose is wrapped: that of `say`, `warn`, `error`, `confirm` and `explain`. `show` and `tell` keep their lines.
 """
 
@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 
 import click
 
-from zcluster import platform
 from zcluster.base.default_cluster import default_cluster
-from zcluster.text.addresses import POSTGRES_PREFIXES, STORE_PREFIXES, hide_secrets, hide_secrets_in
-from zcluster.text.escaping import escape, escape_json, escape_lines
+from zcluster.base.text.addresses import POSTGRES_PREFIXES, STORE_PREFIXES, hide_secrets, hide_secrets_in
+from zcluster.base.text.escaping import escape, escape_json, escape_lines
+from zcluster.host import platform
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -265,7 +265,7 @@ class App:
         """Escape prose, and wrap it if `stream` is a terminal. `margin` columns stay free at the right."""
         text = _printable(text)
         if columns := _columns(stream):
-            from zcluster.text.wrapping import wrap
+            from zcluster.base.text.wrapping import wrap
 
             text = wrap(text, columns - margin, self.verbs)
         return Styled(text)

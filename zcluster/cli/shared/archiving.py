@@ -20,9 +20,9 @@ BACKUPS_MAX: Final = 5
 
 def warn_of_failing_archive(app: App, cluster: Cluster) -> None:
     """Wait a moment for the running archiver's first success or failure, and warn unless it is a success."""
+    from zcluster.base.text.escaping import escape
     from zcluster.system import archive_progress
     from zcluster.system.deployments import ARCHIVER
-    from zcluster.text.escaping import escape
 
     target = cluster.spec.settings.archive
     if not target or not cluster.running:
@@ -43,11 +43,11 @@ def warn_of_failing_archive(app: App, cluster: Cluster) -> None:
 
 def tell_of_backups(app: App, spec: ClusterSpec) -> None:
     """Say how to restore the latest histories of other clusters in a cluster's new archive."""
-    from zcluster.archive.place import open_own
-    from zcluster.archive.reading import read_histories
-    from zcluster.archive.s3 import WRITER_PATIENCE_S
+    from zcluster.admin.archive.place import open_own
+    from zcluster.admin.archive.reading import read_histories
+    from zcluster.admin.archive.s3 import WRITER_PATIENCE_S
+    from zcluster.base.text.escaping import escape, shell_line
     from zcluster.errors import Error
-    from zcluster.text.escaping import escape, shell_line
 
     place = spec.settings.archive
     env_file = spec.settings.archive_env_file

@@ -157,8 +157,8 @@ SHARE: Final = Share()
 # -- processes --------------------------------------------------------------------------------------------------------
 def complete_selector(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     """Return the selectors that begin with `incomplete`, for shell completion. Node names need a readable cluster."""
+    from zcluster.base.text import engine_words as words
     from zcluster.system.selectors import known
-    from zcluster.text import engine_words as words
 
     nodes: list[str] = []
     engine = words.RAFT

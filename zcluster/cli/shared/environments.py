@@ -8,9 +8,9 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from zcluster import platform
+from zcluster.base.text.escaping import escape
 from zcluster.cli.shared.app import App
-from zcluster.text.escaping import escape
+from zcluster.host import platform
 
 LASTING: Final = "an environment that lasts, such as that of `uv add` or `uv tool install`"
 _TEMPORARY_PYTHON: Final = re.compile(r".*/builds-v\d+/\.tmp\w+/bin/[^/]+")

@@ -28,7 +28,7 @@ from typing import Final, NoReturn
 
 import psutil
 
-from zcluster import platform
+from zcluster.host import platform
 from zcluster.system.process import inheritable_descriptors
 
 END_S: Final = 5.0

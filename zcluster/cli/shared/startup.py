@@ -7,11 +7,11 @@ import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.base.problems import Fix, Problem, text
+from zcluster.base.text import engine_words as words
+from zcluster.base.text.formatting import plural
 from zcluster.cli.shared.app import App
 from zcluster.cli.shared.archiving import warn_of_failing_archive
 from zcluster.cli.shared.environments import warn_of_temporary_environment
-from zcluster.text import engine_words as words
-from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
     from zcluster.admin.cluster import Cluster

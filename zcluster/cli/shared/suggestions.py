@@ -13,7 +13,7 @@ from typing import Final
 
 import click
 
-from zcluster.text.addresses import hide_secrets_in
+from zcluster.base.text.addresses import hide_secrets_in
 
 _NEGATIVE_NUMBER: Final = re.compile(r"-(\d[\d_]*\.?\d*|\.\d+)(e[-+]?\d+)?|-inf(inity)?", re.IGNORECASE)
 _DASHES: Final = "-\u2010\u2011\u2012\u2013\u2014\u2212"

@@ -13,9 +13,9 @@ from typing import Any, Final, NoReturn
 
 import click
 
+from zcluster.base.text.escaping import escape_json
 from zcluster.cli.shared.app import NOT_FOUND, App
 from zcluster.cli.shared.arguments import DURATION
-from zcluster.text.escaping import escape_json
 
 READ_BYTES_MAX: Final = 16 << 20
 """As much as `value_bytes_max` may ever be: an endless input ends here."""

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from zcluster.base.text.formatting import seconds_text
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import CHECK_FAILED, UNDECIDED, App, pass_app, styled
 from zcluster.cli.shared.arguments import DURATION, take_output, write_text
 from zcluster.errors import InvalidInput
-from zcluster.text.formatting import seconds_text
 
 if TYPE_CHECKING:
     from zcluster.checker.history import Operation

@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import msgspec
 
+from zcluster.base.text.formatting import seconds_text
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import CHECK_FAILED, App, pass_app, styled
 from zcluster.cli.shared.arguments import DURATION
 from zcluster.cli.shared.completion import SIMULATED_FAULTS
 from zcluster.config import ENGINES
 from zcluster.errors import InvalidInput
-from zcluster.platform import allowed_processors
-from zcluster.text.formatting import seconds_text
+from zcluster.host.platform import allowed_processors
 
 if TYPE_CHECKING:
     from zcluster.sim.prove import FailedSeed, Report

@@ -10,14 +10,14 @@ from typing import Final
 
 import click
 
+from zcluster.admin.status import overview
+from zcluster.admin.status.plain import plain
+from zcluster.admin.status.records import ActorStatus
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import age_text, plain_table, plural, shorten, size_text
 from zcluster.cli.main import LITERAL, VerbGroup
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.values import not_found
-from zcluster.status import overview
-from zcluster.status.plain import plain
-from zcluster.status.records import ActorStatus
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import age_text, plain_table, plural, shorten, size_text
 
 HEADER: Final = ("NAME", "ID", "CLASS", "STATE", "WORKER", "PID", "RESTARTS", "AGE", "MEMORY")
 CELL_CHARACTERS_MAX: Final = 60

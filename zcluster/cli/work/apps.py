@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import count_text, nanoseconds_text, plural
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.tasks.failures import headline
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import count_text, nanoseconds_text, plural
 
 if TYPE_CHECKING:
     from zcluster.admin.deploying.apps import AppInfo, ConsumerInfo
-    from zcluster.status.records import MethodStatus, ServiceStatus
+    from zcluster.admin.status.records import MethodStatus, ServiceStatus
 
 JOBS_SHOWN_MAX: Final = 20
 
@@ -23,7 +23,7 @@ JOBS_SHOWN_MAX: Final = 20
 def apps(app: App) -> None:
     """Show each deployed module with its directory, Python, jobs, services and consumers, even in a stopped cluster."""
     from zcluster.admin.deploying.apps import describe_apps
-    from zcluster.status.plain import plain
+    from zcluster.admin.status.plain import plain
 
     cluster = app.cluster()
     described = describe_apps(cluster)

@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from zcluster.base.text.escaping import escape, escape_lines
+from zcluster.base.text.formatting import plural, shorten
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION
 from zcluster.cli.shared.environments import LASTING, is_temporary
-from zcluster.text.escaping import escape, escape_lines
-from zcluster.text.formatting import plural, shorten
 
 if TYPE_CHECKING:
     from zcluster.admin.deploying.job_runner import Signals

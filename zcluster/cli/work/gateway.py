@@ -6,11 +6,11 @@ import logging
 
 import click
 
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import plain_table
+from zcluster.base.text.log_records import stderr_handler
 from zcluster.cli.main import VerbGroup, verb
 from zcluster.cli.shared.app import NOT_FOUND, App, pass_app
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import plain_table
-from zcluster.text.log_records import stderr_handler
 
 PORT = 8750
 
@@ -36,10 +36,10 @@ def gateway(app: App, /, port: int, host: str, kv: str | None, streams: str | No
     -c also takes an address such as postgresql://host/database. To have a cluster keep its gateway alive instead, run:
     zcluster up --gateway PORT
     """
+    from zcluster.adapters import is_address
     from zcluster.api import connect
     from zcluster.cli.shared.settings import parse_value
     from zcluster.config import gateway_url
-    from zcluster.connecting import is_address
     from zcluster.gateway import SERVER_PACKAGES, require_packages
 
     require_packages(*SERVER_PACKAGES)

@@ -20,6 +20,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from zcluster.admin.status import overview
+from zcluster.admin.status.plain import plain
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import count_text, plain_table, plural, shorten
 from zcluster.cli.main import LITERAL, VerbGroup
 from zcluster.cli.observe.status import job_lines
 from zcluster.cli.shared.app import NOT_SWAPPED, TASK_RAISED, VERSION, App, json_line, pass_app
@@ -39,18 +43,14 @@ from zcluster.cli.work.jobs_controls import (
 from zcluster.cli.work.trend import queue_trends
 from zcluster.cli.work.undeploy import undeploy
 from zcluster.errors import NoQuorum, NotRunning, Timeout, UnknownJob
-from zcluster.status import overview
-from zcluster.status.plain import plain
 from zcluster.tasks.failures import headline
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import count_text, plain_table, plural, shorten
 
 if TYPE_CHECKING:
+    from zcluster.admin.status.replies import JobRunner
     from zcluster.api import Client
     from zcluster.jobs.client.blocking import Job
     from zcluster.jobs.model.info import JobInfo, QueueInfo, StepInfo
     from zcluster.jobs.model.records import State
-    from zcluster.status.replies import JobRunner
 
 
 NOTE_CHARACTERS_MAX: Final = 100
@@ -77,8 +77,8 @@ def jobs(ctx: click.Context, app: App) -> None:
     if app.has_address:
         _show_queues(app)
         return
+    from zcluster.admin.status.judge import BUSY_ADVICE, may_have_quorum
     from zcluster.base.problems import text
-    from zcluster.status.judge import BUSY_ADVICE, may_have_quorum
 
     cluster = app.running_cluster()
     status = cluster.describe()

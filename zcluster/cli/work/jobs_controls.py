@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from zcluster.admin.status import overview
+from zcluster.admin.status.plain import plain
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import age_text, plain_table, plural, shorten
 from zcluster.cli.main import LITERAL, verb
 from zcluster.cli.shared.app import NOT_FOUND, App, pass_app
 from zcluster.cli.shared.arguments import DURATION, time_text
-from zcluster.status import overview
-from zcluster.status.plain import plain
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import age_text, plain_table, plural, shorten
 
 if TYPE_CHECKING:
     from zcluster.api import Client

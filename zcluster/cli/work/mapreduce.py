@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import plain_table, plural
 from zcluster.cli.main import Verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.completion import AnyFile
 from zcluster.cli.shared.signals import on_termination
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import plain_table, plural
 
 if TYPE_CHECKING:
     from zcluster.api import Client

@@ -23,21 +23,21 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 import click
 
+from zcluster.admin.status import overview
+from zcluster.admin.status.plain import plain
+from zcluster.base.text.escaping import escape, escape_lines
+from zcluster.base.text.formatting import count_text, plain_table, plural, shorten, size_text
 from zcluster.cli.main import LITERAL, VerbGroup
 from zcluster.cli.shared.app import INTERRUPTED, VERSION, App, close_when_unread, json_line, pass_app
 from zcluster.cli.shared.arguments import DURATION, parse_duration, parse_moment, parse_size
 from zcluster.cli.shared.values import line_text, not_found, timeout_option, value_bytes, value_fields, value_text
 from zcluster.cli.work.trend import group_trends
-from zcluster.status import overview
-from zcluster.status.plain import plain
 from zcluster.tasks.failures import headline
-from zcluster.text.escaping import escape, escape_lines
-from zcluster.text.formatting import count_text, plain_table, plural, shorten, size_text
 
 if TYPE_CHECKING:
+    from zcluster.admin.status.records import StreamStatus
     from zcluster.api import Client
     from zcluster.machines.streams.records import Record, StreamInfo
-    from zcluster.status.records import StreamStatus
     from zcluster.streams.blocking import Reader, Stream
     from zcluster.streams.groups.info import GroupInfo
 

@@ -14,15 +14,15 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from zcluster.admin.status.plain import plain
+from zcluster.base.text.escaping import escape
+from zcluster.base.text.formatting import age_text, natural_key, plain_table, plural
 from zcluster.cli.main import VerbGroup
 from zcluster.cli.shared.app import App, pass_app
-from zcluster.status.plain import plain
 from zcluster.tasks.queries import LISTED_MAX
-from zcluster.text.escaping import escape
-from zcluster.text.formatting import age_text, natural_key, plain_table, plural
 
 if TYPE_CHECKING:
-    from zcluster.status.replies import RegisteredWorker, RouterReply, RunningTask, Task
+    from zcluster.admin.status.replies import RegisteredWorker, RouterReply, RunningTask, Task
 
 
 TASK_HEADER: Final = ("WORKER", "PID", "TASK", "RUNS", "FOR", "TRY", "CLIENT", "HOLDS", "DONE")
@@ -51,8 +51,8 @@ def tasks(ctx: click.Context, app: App, count: int) -> None:
     if ctx.invoked_subcommand is not None:
         return
     from zcluster.admin import inspect as replicas
+    from zcluster.admin.status import overview
     from zcluster.cli.observe.top import job_table
-    from zcluster.status import overview
 
     cluster = app.running_cluster("the router")
     router = replicas.tasks(cluster, count)

@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from zcluster.admin.status.plain import plain
+from zcluster.base.text.formatting import count_text, duration_text, plain_table
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.arguments import DURATION
-from zcluster.status.plain import plain
-from zcluster.text.formatting import count_text, duration_text, plain_table
 
 if TYPE_CHECKING:
+    from zcluster.admin.status.trends import Readings
     from zcluster.api import Client
-    from zcluster.status.trends import Readings
 
 ANSWER_S: Final = 10.0
 
@@ -30,7 +30,7 @@ for_option = click.option(
 @pass_app
 def queue_trends(app: App, seconds: float) -> None:
     """Measure whether each queue is catching up or falling behind, and say why jobs wait."""
-    from zcluster.status.trends import read_queues
+    from zcluster.admin.status.trends import read_queues
 
     _show_trends(app, read_queues, ["queue"], seconds)
 
@@ -40,15 +40,15 @@ def queue_trends(app: App, seconds: float) -> None:
 @pass_app
 def group_trends(app: App, seconds: float) -> None:
     """Measure whether each consumer group is catching up or falling behind, and say why it lags."""
-    from zcluster.status.trends import read_groups
+    from zcluster.admin.status.trends import read_groups
 
     _show_trends(app, read_groups, ["stream", "group"], seconds)
 
 
 def _show_trends(app: App, read: Callable[[Client, float], Readings], labels: list[str], seconds: float) -> None:
     """Take two readings, and print the trends. `labels` names the parts of a reading's key."""
+    from zcluster.admin.status.trends import rate_text, trend_text
     from zcluster.coordination.trend import between, check_seconds
-    from zcluster.status.trends import rate_text, trend_text
 
     check_seconds(seconds)
     with app.connect() as client:

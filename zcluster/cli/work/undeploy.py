@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
+from zcluster.base.text.escaping import escape
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
-from zcluster.text.escaping import escape
 
 
 @verb("undeploy")

@@ -23,7 +23,7 @@ from zcluster.client.requests import Consistency, Op, ScanLost, timeout_ns
 from zcluster.client.session import FRAMES_IN_FLIGHT
 from zcluster.config import ClusterSpec
 from zcluster.errors import NotSupported
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host.platform.clock import monotonic_ns
 
 
 class AsyncKV(metaclass=HidesInternals):

@@ -24,9 +24,9 @@ if TYPE_CHECKING:
     from asyncio import Future
 
     from zcluster.base.types import Nanoseconds
-    from zcluster.cached_reads.copies import Copy, ReadOp
     from zcluster.client.kv.watch import AsyncWatch, Feed, Watch
     from zcluster.client.session import ClientSession
+    from zcluster.transport.cached_reads.copies import Copy, ReadOp
 
 T = TypeVar("T")
 
@@ -40,7 +40,7 @@ async def _true() -> bool:
 class Outbox(Protocol):
     """A transactional outbox, which stores jobs inside an application's own SQL transaction.
 
-    The methods that return generators yield steps for a driver to run (`coordination.steps`). `execute` runs a
+    The methods that return generators yield steps for a driver to run (`client.steps`). `execute` runs a
     statement over the application's `connection`.
     """
 

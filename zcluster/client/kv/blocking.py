@@ -24,7 +24,7 @@ from zcluster.client.requests import Bounded, Consistency, Op, ScanLost, bounded
 from zcluster.client.session import FRAMES_IN_FLIGHT
 from zcluster.config import ClusterSpec
 from zcluster.errors import NotSupported
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host.platform.clock import monotonic_ns
 
 if TYPE_CHECKING:
     from zcluster.client.kv.watch import Watch

@@ -17,8 +17,6 @@ from typing import Any, Final
 from zcluster.base import wire
 from zcluster.base.raising import copy_error
 from zcluster.base.types import MS, Nanoseconds
-from zcluster.cached_reads.copies import REVISION_READ, Copy, ReadOp
-from zcluster.cached_reads.reader import TableReader
 from zcluster.client.connection import DAMAGED, Connection, ThreadConnection
 from zcluster.client.kv.backend import Backend, BaseBackend
 from zcluster.client.kv.lease import HeldLease
@@ -28,10 +26,12 @@ from zcluster.client.session import CLOSED, ClientSession
 from zcluster.client.shield import interruptible, reentered, shielded
 from zcluster.config import ClusterSpec, Settings, command
 from zcluster.errors import Closed, Compacted, Error, NotSupported
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.system import fence
 from zcluster.system.settings_watch import SettingsWatch
 from zcluster.transport import liveness
+from zcluster.transport.cached_reads.copies import REVISION_READ, Copy, ReadOp
+from zcluster.transport.cached_reads.reader import TableReader
 
 VERSION_WAIT_NS: Final = 1_000 * MS
 """Retry an operation this long while the cluster does not know it."""

@@ -15,7 +15,6 @@ from typing import Any, Final, TypeVar
 
 from zcluster.base import wire
 from zcluster.base.types import Nanoseconds
-from zcluster.cached_reads.copies import ReadOp
 from zcluster.client.kv.backend import AsyncBackend
 from zcluster.client.kv.cluster import (
     VERSION_PROBE,
@@ -33,10 +32,11 @@ from zcluster.client.requests import AtReplica, Consistency, Op, Ops, first_vers
 from zcluster.client.session import CLOSED, ClientSession
 from zcluster.config import ClusterSpec
 from zcluster.errors import Closed, NotSupported
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.machines.kv.operations import OPERATIONS
-from zcluster.platform.clock import monotonic_ns
 from zcluster.system import fence
 from zcluster.transport import liveness
+from zcluster.transport.cached_reads.copies import ReadOp
 
 T = TypeVar("T")
 

@@ -23,7 +23,7 @@ from zcluster.client.lookup import random_number
 from zcluster.client.requests import Op
 from zcluster.client.shield import shielded
 from zcluster.errors import Error, InvalidInput, LeaseExpired, Timeout, WrongType
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.transport import liveness
 
 GRANT_BYTES: Final = 32

@@ -12,10 +12,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 from zcluster.base import wire
-from zcluster.cached_reads.table import LISTED_PREFIX
 from zcluster.client.kv.operations import checked_range, list_page, take_page
 from zcluster.client.requests import AtReplica, Consistency, Op, ScanLost, consistency_code
 from zcluster.errors import NotSupported
+from zcluster.transport.cached_reads.table import LISTED_PREFIX
 
 ONE_PAGE_KEYS: Final = 1_000
 """A listing with a limit up to this first tries a single OP_LIST page, which every cluster version answers."""

@@ -19,7 +19,7 @@ from zcluster.client.requests import Op, timeout_ns
 from zcluster.client.session import is_error, make_error, operation_error
 from zcluster.config import ClusterSpec, command, load_spec
 from zcluster.errors import Busy, Conflict, InvalidInput, NoQuorum, NotRunning, Timeout
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.system import run_files, selectors
 from zcluster.system.ask import ask, ask_status
 from zcluster.system.process import living

@@ -22,7 +22,7 @@ from zcluster.client.kv.lease import GRANT_BYTES, AsyncLease, HeldLease, Lease
 from zcluster.client.kv.operations import OperationBuilder, Versioned, build_call, checked_range, list_page, take_page
 from zcluster.client.requests import OP_BYTES, Op, Ops
 from zcluster.errors import InvalidInput, TooLarge
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host.platform.clock import monotonic_ns
 
 PIPELINE_BYTES_MAX: Final = wire.FRAME_BYTES_MAX // 2
 _PENDING: Final = object()

@@ -20,7 +20,7 @@ from zcluster.base.raising import copy_error
 from zcluster.client.requests import TIMEOUT_S_MAX
 from zcluster.client.shield import ThreadWakeup, interruptible, shielded, shielded_with_undo
 from zcluster.errors import Closed, InvalidInput, NotSupported, Timeout
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.transport import liveness
 
 ENDED: Final = "this watch is closed; begin another one with kv.watch()"

@@ -16,8 +16,9 @@ from typing import Final, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from zcluster.client.shield import run_users_code
-from zcluster.coordination.steps import POLL_S, Sleep, Steps, is_outage
+from zcluster.client.steps import POLL_S, Sleep, Steps, is_outage
 from zcluster.errors import Busy, Error, InvalidInput, TooLarge, Unknown
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs import options
 from zcluster.jobs.calls import leftovers, outbox, search
 from zcluster.jobs.calls.overview import has_compensations, listing, read
@@ -28,7 +29,6 @@ from zcluster.jobs.model.definition import Function
 from zcluster.jobs.model.info import JobInfo
 from zcluster.jobs.model.records import JobRecord, Parent, QueueKeys
 from zcluster.jobs.model.transitions import Write
-from zcluster.platform.clock import monotonic
 
 PAGE: Final = 200
 LOGGER: Final = logging.getLogger("zcluster.jobs")

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from zcluster.coordination.steps import Steps
+from zcluster.client.steps import Steps
 from zcluster.jobs.calls import quota
 from zcluster.jobs.calls.overview import listing, live_runners, queue_names, read
 from zcluster.jobs.model import records

@@ -15,7 +15,7 @@ from zcluster.client.kv.backend import BaseBackend
 from zcluster.client.kv.pipeline import PIPELINE_BYTES_MAX
 from zcluster.client.kv.transaction import pending_put
 from zcluster.client.shield import run_users_code
-from zcluster.coordination.steps import CALL_S, POLL_S, EitherKV, Sleep, Steps, is_outage
+from zcluster.client.steps import CALL_S, POLL_S, EitherKV, Sleep, Steps, is_outage
 from zcluster.errors import (
     Conflict,
     Error,
@@ -25,6 +25,7 @@ from zcluster.errors import (
     Unknown,
     WrongType,
 )
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs import options
 from zcluster.jobs.calls import declarations, outbox, quota
 from zcluster.jobs.calls.holders import check_function, named_writes, taken_warning, unique_holder
@@ -36,7 +37,6 @@ from zcluster.jobs.model.records import QueueKeys
 from zcluster.jobs.model.request import NewJob, Options, Template, template_of
 from zcluster.jobs.model.transitions import Version, Write, add_write
 from zcluster.jobs.values import parameter_names
-from zcluster.platform.clock import monotonic
 
 RESOLVE_S: Final = 5.0
 BATCH_BYTES: Final = 512 << 10

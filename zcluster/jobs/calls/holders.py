@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from zcluster.coordination.steps import Steps
+from zcluster.client.steps import Steps
 from zcluster.errors import Conflict
 from zcluster.jobs.calls.overview import read
 from zcluster.jobs.model import records

@@ -6,7 +6,7 @@ from collections.abc import Container
 from functools import partial
 from typing import Any, Final
 
-from zcluster.coordination.steps import EitherKV, Steps
+from zcluster.client.steps import EitherKV, Steps
 from zcluster.errors import Busy, TooLarge
 from zcluster.jobs.calls.overview import listing, read
 from zcluster.jobs.model import records, retention

@@ -23,7 +23,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from zcluster.coordination.steps import Steps, current_revision
+from zcluster.client.steps import Steps, current_revision
 from zcluster.errors import Error
 from zcluster.jobs.calls.overview import read
 from zcluster.jobs.calls.quota import transact

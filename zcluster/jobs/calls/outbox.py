@@ -41,11 +41,11 @@ from typing import TYPE_CHECKING, Any, Final
 from msgspec.structs import replace
 
 from zcluster.client.kv.backend import AsyncBackend, BaseBackend
-from zcluster.coordination.steps import EitherKV, Steps
-from zcluster.databases.statements import Execute, executor
+from zcluster.client.steps import EitherKV, Steps
 from zcluster.errors import Conflict, LimitReached, NoPermission, NotSupported, StorageError, Timeout, TooLarge, Unknown
 from zcluster.jobs.calls import holders, overview
 from zcluster.jobs.calls.overview import listing, read
+from zcluster.jobs.databases.statements import Execute, executor
 from zcluster.jobs.model import records
 from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.model.info import QueueInfo

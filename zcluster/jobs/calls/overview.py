@@ -15,9 +15,11 @@ from msgspec.structs import replace
 
 from zcluster.base.histogram import TASKS_MS
 from zcluster.base.problems import MODULE_STATES
+from zcluster.base.text.formatting import plural, span_text
 from zcluster.base.types import SECOND
-from zcluster.coordination.steps import Steps
+from zcluster.client.steps import Steps
 from zcluster.coordination.trend import Reading
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs.model import records
 from zcluster.jobs.model.backlog import Backlog
 from zcluster.jobs.model.info import AwaitedModule, FunctionInfo, QueueInfo, RunnerInfo, ScheduleInfo, seconds
@@ -35,10 +37,8 @@ from zcluster.jobs.model.records import (
 )
 from zcluster.jobs.model.schedule import NEVER, Schedule
 from zcluster.jobs.model.transitions import undo_signal
-from zcluster.platform.clock import monotonic
 from zcluster.system import module_starts
 from zcluster.system.module_starts import ModuleStart, ModuleStarts
-from zcluster.text.formatting import plural, span_text
 
 EXACT_MAX: Final = 2_000
 SAMPLE_JOBS: Final = 100

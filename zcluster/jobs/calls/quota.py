@@ -17,16 +17,16 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from zcluster.base.text.formatting import plural
 from zcluster.base.wire import STORE_IS_FULL
-from zcluster.coordination.steps import EitherKV, Steps
+from zcluster.client.steps import EitherKV, Steps
 from zcluster.errors import Busy, Error, LimitReached, TooLarge
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs.calls import leftovers
 from zcluster.jobs.calls.overview import listing, queue_names, read
 from zcluster.jobs.model import records, retention, transitions
 from zcluster.jobs.model.records import FORMAT, GaveWayRecord, JobRecord, QueueKeys
 from zcluster.jobs.model.transitions import Write, add_write
-from zcluster.platform.clock import monotonic
-from zcluster.text.formatting import plural
 
 if TYPE_CHECKING:
     from zcluster.config import ClusterSpec

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, Literal, NamedTuple
 
-from zcluster.coordination.steps import Steps
+from zcluster.client.steps import Steps
 from zcluster.errors import InvalidInput, WrongType
 from zcluster.jobs import options
 from zcluster.jobs.calls import declarations, single_job

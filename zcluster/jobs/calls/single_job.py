@@ -12,10 +12,11 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from zcluster.base.text.formatting import plural
 from zcluster.base.types import SECOND
 from zcluster.client.kv.backend import BaseBackend
 from zcluster.client.shield import run_users_code
-from zcluster.coordination.steps import POLL_S, Change, Sleep, Steps, current_revision, is_outage, retrying
+from zcluster.client.steps import POLL_S, Change, Sleep, Steps, current_revision, is_outage, retrying
 from zcluster.errors import (
     Conflict,
     Error,
@@ -25,6 +26,7 @@ from zcluster.errors import (
     UnknownJob,
     WrongType,
 )
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs import options
 from zcluster.jobs.calls import declarations, messages, outbox, quota
 from zcluster.jobs.calls.overview import (
@@ -45,9 +47,7 @@ from zcluster.jobs.model.records import ENDED, STATES, JobRecord, QueueKeys
 from zcluster.jobs.model.request import CLOCK, check_size
 from zcluster.jobs.model.transitions import Write
 from zcluster.jobs.values import PLAIN, UNTYPED, Signature, shown, shown_arguments, signature_of
-from zcluster.platform.clock import monotonic
 from zcluster.system import module_starts
-from zcluster.text.formatting import plural
 
 LOGGER: Final = logging.getLogger("zcluster.jobs")
 PAGE: Final = 2_000

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from zcluster.coordination.steps import Steps
+from zcluster.client.steps import Steps
 from zcluster.jobs import options
 from zcluster.jobs.calls import messages, single_job
 from zcluster.jobs.calls.overview import listing, read

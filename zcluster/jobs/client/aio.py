@@ -9,9 +9,10 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequen
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 
-from zcluster.coordination.steps import run_async
+from zcluster.client.steps import run_async
 from zcluster.coordination.trend import DEFAULT_S, Trend, measure
 from zcluster.errors import LimitReached, Unknown
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs.calls import bulk, controls, enqueueing, outbox, overview, search, single_job, step_report
 from zcluster.jobs.calls.search import Order, Query
 from zcluster.jobs.calls.single_job import Handle
@@ -23,7 +24,6 @@ from zcluster.jobs.model.records import State
 from zcluster.jobs.model.request import template_of
 from zcluster.jobs.model.transitions import add_write
 from zcluster.jobs.options import Duration, checked_queue
-from zcluster.platform.clock import monotonic
 
 if TYPE_CHECKING:
     from zcluster.api import AsyncClient

@@ -8,9 +8,10 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, Unpack, overload
 
-from zcluster.coordination.steps import run
+from zcluster.client.steps import run
 from zcluster.coordination.trend import DEFAULT_S, Trend, measure
 from zcluster.errors import InvalidInput, LimitReached, NotSupported, Unknown
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs.calls import bulk, controls, enqueueing, outbox, overview, search, single_job, step_report
 from zcluster.jobs.calls.search import Order, Query
 from zcluster.jobs.calls.single_job import Handle, StoredJob
@@ -21,7 +22,6 @@ from zcluster.jobs.model.records import State
 from zcluster.jobs.model.request import NO_OPTIONS, EnqueueOptions, Options, template_of
 from zcluster.jobs.model.transitions import add_write
 from zcluster.jobs.options import Duration, checked_integer, checked_queue
-from zcluster.platform.clock import monotonic
 
 if TYPE_CHECKING:
     from zcluster.api import AsyncClient, Client

@@ -17,7 +17,7 @@ import weakref
 from hashlib import blake2b
 from typing import Final
 
-from zcluster import platform
+from zcluster.host import platform
 from zcluster.jobs.model.records import RunnerRecord
 from zcluster.system.process import boot_id
 from zcluster.transport import liveness

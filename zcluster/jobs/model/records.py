@@ -191,7 +191,7 @@ class JobRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         lacks_priority: its priority was neither chosen nor known, so its job runner fills it in.
         due_set: the time from which `due` was counted; 0 if `due` was given as a date.
         parameters: the positional parameters of the function that was enqueued, with spaces between; see `parameters`.
-        trace: the carrier of the span that created it; see `zcluster.tracing`.
+        trace: the carrier of the span that created it; see `zcluster.base.tracing`.
         generation: the number of times that it has begun again with an empty history.
         is_undone: a compensation may have run, so a retry begins a new generation.
         undone_before: the work of the generations before this one may have been undone.

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple, TypedDict
 import msgspec
 from msgspec.structs import replace
 
-from zcluster import tracing
+from zcluster.base import tracing
 from zcluster.client.shield import shielded
 from zcluster.config import program
 from zcluster.errors import InvalidInput, TooLarge, WrongType

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
-from zcluster.coordination.steps import Steps
+from zcluster.client.steps import Steps
 from zcluster.jobs.calls import declarations
 from zcluster.jobs.calls.overview import listing, live_runners, queue_names, stored_summary
 from zcluster.jobs.calls.single_job import PAGE

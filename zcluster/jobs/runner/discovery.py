@@ -8,15 +8,15 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from zcluster.coordination import steps
+from zcluster.client import steps
 from zcluster.errors import Closed, LimitReached, NoPermission, StorageError, TooLarge
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs.calls import declarations, outbox
 from zcluster.jobs.model.definition import JobSpec
 from zcluster.jobs.model.records import HOOK_PREFIX
 from zcluster.jobs.runner.adoption import SEARCH_S, Search
 from zcluster.jobs.runner.board import Board
 from zcluster.jobs.runner.loop import OUTAGES, RETRY_S, QueueLoop
-from zcluster.platform.clock import monotonic
 
 if TYPE_CHECKING:
     from zcluster.client.kv.blocking import KV

@@ -22,7 +22,8 @@ from msgspec.structs import replace
 from zcluster.client.kv.lease import ttl_ms
 from zcluster.config import ClusterSpec, Settings, command, load_spec
 from zcluster.errors import Closed, Conflict, Error, InvalidInput, WrongType
-from zcluster.guest.unfaked import read_bytes
+from zcluster.host.guest.unfaked import read_bytes
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs import options
 from zcluster.jobs.calls import quota
 from zcluster.jobs.model import definition
@@ -37,8 +38,7 @@ from zcluster.jobs.runner.scheduler import Deployed, Scheduler
 from zcluster.jobs.values import parameter_names
 from zcluster.jobs.workflow import failure_hooks
 from zcluster.jobs.workflow.journal import LOGGER
-from zcluster.platform.clock import monotonic
-from zcluster.shipping.setup import own_modules
+from zcluster.tasks.shipping.setup import own_modules
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:

@@ -40,6 +40,7 @@ from zcluster.errors import (
     Unknown,
     WorkerDied,
 )
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs.execute import AttemptFailed, decode_report, unstartable
 from zcluster.jobs.model import records, retention
 from zcluster.jobs.model.backlog import Entry
@@ -56,7 +57,6 @@ from zcluster.jobs.runner.launch import Launcher
 from zcluster.jobs.runner.scheduler import Batch, Scheduler
 from zcluster.jobs.workflow import logs, stacks
 from zcluster.jobs.workflow.journal import LOGGER
-from zcluster.platform.clock import monotonic
 from zcluster.tasks.client.futures import stop_tasks
 from zcluster.tasks.protocol import AFTER_EARLIER_TASKS, NO_PROCESS, STOPPED_ON_PURPOSE
 

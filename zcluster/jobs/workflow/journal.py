@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 from msgspec.structs import replace
 
 from zcluster.base.raising import drop_traceback
-from zcluster.coordination.steps import Steps, run
+from zcluster.client.steps import Steps, run
 from zcluster.errors import Busy, NoQuorum, Timeout, Unknown
 from zcluster.jobs.calls.overview import has_compensations
 from zcluster.jobs.model import records, transitions

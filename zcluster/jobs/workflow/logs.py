@@ -21,13 +21,13 @@ from typing import Any, Final, Protocol
 from msgspec.structs import replace
 
 from zcluster import errors
+from zcluster.base.text.log_records import IndentingFormatter, stderr_handler
 from zcluster.jobs.model.records import JOB, JobRecord, QueueKeys
 from zcluster.jobs.model.transitions import Lost, Outcome, Raised, Write, is_final
 from zcluster.jobs.workflow.journal import LOGGER, Journal
 from zcluster.jobs.workflow.run import current
-from zcluster.shipping.payload import RemoteTraceback
 from zcluster.tasks.interrupt import Interrupted
-from zcluster.text.log_records import IndentingFormatter, stderr_handler
+from zcluster.tasks.shipping.payload import RemoteTraceback
 
 FORMAT: Final = "%(asctime)s.%(msecs)03d %(levelname)s %(name)s%(job_label)s: %(message)s"
 """`zcluster logs` sorts by the time."""

@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 from zcluster.errors import Timeout, Unknown
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs.model import records
 from zcluster.jobs.model.records import FORMAT, StepRecord
 from zcluster.jobs.values import PLAIN
 from zcluster.jobs.workflow.journal import UNAVAILABLE, Journal, Replaced, enclosing_step
-from zcluster.platform.clock import monotonic
 
 if TYPE_CHECKING:
     from zcluster.client.kv.transaction import Transaction

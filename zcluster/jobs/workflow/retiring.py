@@ -32,10 +32,10 @@ from contextlib import suppress
 from typing import Final
 
 from zcluster.base.types import SECOND
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs.model.presence import Presence
 from zcluster.jobs.workflow import threads
 from zcluster.jobs.workflow.journal import LOGGER, Journal
-from zcluster.platform.clock import monotonic
 from zcluster.tasks import interrupt
 from zcluster.tasks.worker import runner
 

@@ -10,8 +10,8 @@ from zcluster.jobs.model.transitions import Raised
 from zcluster.jobs.workflow.journal import Journal
 
 if TYPE_CHECKING:
+    from zcluster.base.tracing.spans import Span, Spans
     from zcluster.jobs.execute import Report
-    from zcluster.tracing.spans import Span, Spans
 
 
 @contextmanager

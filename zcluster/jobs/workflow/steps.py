@@ -25,13 +25,13 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from zcluster import tracing
+from zcluster.base import tracing
 from zcluster.base.raising import origins
 from zcluster.coordination import values as pickles
-from zcluster.databases import driver_writes
-from zcluster.databases.watching import watch_writes
-from zcluster.databases.writes import Block
 from zcluster.errors import Conflict, TooLarge, WrongType
+from zcluster.jobs.databases import driver_writes
+from zcluster.jobs.databases.watching import watch_writes
+from zcluster.jobs.databases.writes import Block
 from zcluster.jobs.model import records
 from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.model.transitions import Keys

@@ -59,15 +59,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
-from zcluster import platform
 from zcluster.base.types import SECOND
 from zcluster.errors import Error
+from zcluster.host import platform
+from zcluster.host.platform.clock import monotonic
 from zcluster.jobs.model import records
 from zcluster.jobs.model.records import NoteRecord, Owner
 from zcluster.jobs.model.transitions import Suspended, Write
 from zcluster.jobs.workflow import deadlines
 from zcluster.jobs.workflow.journal import LOGGER, Journal, Suspend, enclosing_step, patiently
-from zcluster.platform.clock import monotonic
 from zcluster.system.process import boot_id
 from zcluster.tasks import interrupt
 from zcluster.tasks.worker import runner

@@ -9,8 +9,8 @@ from contextvars import copy_context
 from dataclasses import dataclass
 from typing import Any
 
-from zcluster.databases.connections import uses_django
 from zcluster.errors import TaskTimeout
+from zcluster.jobs.databases.connections import uses_django
 from zcluster.jobs.workflow import threads
 from zcluster.jobs.workflow.journal import Journal, Replaced, enclosing_limits
 

@@ -16,11 +16,11 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from zcluster.databases import driver_writes, watching
-from zcluster.databases.driver_writes import DriverTransaction
-from zcluster.databases.writes import Block
-from zcluster.databases.writes import Write as SqlWrite
 from zcluster.errors import Conflict
+from zcluster.jobs.databases import driver_writes, watching
+from zcluster.jobs.databases.driver_writes import DriverTransaction
+from zcluster.jobs.databases.writes import Block
+from zcluster.jobs.databases.writes import Write as SqlWrite
 from zcluster.jobs.model.transitions import Write
 from zcluster.jobs.values import NONE
 from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, Suspend, Unfit, patiently, step_write

@@ -11,9 +11,9 @@ from itertools import groupby
 from operator import itemgetter
 from typing import Final
 
+from zcluster.base.text.formatting import shorten
 from zcluster.errors import JobFailed
 from zcluster.mapreduce.streaming.keys import Record
-from zcluster.text.formatting import shorten
 
 
 def _java_double(number: float) -> bytes:

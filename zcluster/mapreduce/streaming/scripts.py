@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 
 import psutil
 
-from zcluster import platform
 from zcluster.errors import InvalidInput, JobFailed
+from zcluster.host import platform
 from zcluster.mapreduce.input_files import CHUNK_BYTES
 from zcluster.mapreduce.lines import LineTooLong, whole_lines
 

@@ -17,12 +17,12 @@ from typing import Any, Final
 
 from zcluster.base import wire
 from zcluster.base.types import MS, Index, Nanoseconds
-from zcluster.cached_reads.copies import REVISION_READ, Copies, Copy
-from zcluster.cached_reads.table import LISTED_PREFIX
 from zcluster.sim.checkers.promises import COUNTER, PASSING, Call, Op, Promises
 from zcluster.sim.workloads.clients import TTLS_MS, Ask, Load, SimulatedClient
 from zcluster.sim.world import Violation, World
 from zcluster.sim.world.change_table import Table, TableFile
+from zcluster.transport.cached_reads.copies import REVISION_READ, Copies, Copy
+from zcluster.transport.cached_reads.table import LISTED_PREFIX
 
 REGISTRAR: Final = 91
 """The number of the caller that registers instances of the service."""

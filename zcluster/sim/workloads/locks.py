@@ -3,7 +3,7 @@
     lease --> Queue.join, wait --> holds the lock --> writes with its token, the last time perhaps too late --> leaves
 
 The lock's logic is production code, a generator of steps. This module runs the steps on the session of a simulated
-client, as `coordination.steps.run` does on that of a program.
+client, as `client.steps.run` does on that of a program.
 
     one holder       no two callers believe at once that they hold the lock
     tokens rise      with every holder
@@ -20,8 +20,8 @@ from typing import Any, Final, NamedTuple
 from zcluster.base import wire
 from zcluster.base.types import MS
 from zcluster.client.kv.operations import decode
+from zcluster.client.steps import CALL_S, Change, Sleep, Step, Steps
 from zcluster.coordination.queue import Claim, Queue
-from zcluster.coordination.steps import CALL_S, Change, Sleep, Step, Steps
 from zcluster.errors import Compacted, Error, LeaseExpired, NotSupported
 from zcluster.sim.checkers.applied import READS, KeyValueModel
 from zcluster.sim.checkers.promises import PASSING, Op, Promises

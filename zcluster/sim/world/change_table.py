@@ -13,7 +13,7 @@ A restored cluster has another file. Processes that run older code never touch t
 
 from __future__ import annotations
 
-from zcluster.cached_reads.table import RETIRED, TABLE_BYTES, Column
+from zcluster.transport.cached_reads.table import RETIRED, TABLE_BYTES, Column
 
 
 class Table:

@@ -19,7 +19,6 @@ import msgspec
 from zcluster.base import wire
 from zcluster.base.problems import DIVERGED
 from zcluster.base.types import MS, NEVER, PAXOS, Identity, Nanoseconds, ReplicaId
-from zcluster.cached_reads.table import COLUMNS, SINCE_VERSION
 from zcluster.config import FORMAT, JOINING, MEMBER, NodeSpec, Settings
 from zcluster.errors import Corrupt, StorageError, WrongCluster
 from zcluster.node import snapshot_transfer as transfer
@@ -39,6 +38,7 @@ from zcluster.sim.world.process import Copy, Driver, Life, Node, Options, core_o
 from zcluster.storage.recover import RecoveredStore, Store, open_store
 from zcluster.storage.witness import Witness
 from zcluster.storage.writer import InlineWriter
+from zcluster.transport.cached_reads.table import COLUMNS, SINCE_VERSION
 
 OPERATOR: Final = b""  # the client id of requests that bypass the network
 

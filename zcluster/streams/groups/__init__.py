@@ -33,7 +33,7 @@ The members of a busy group poll these keys, because a watch would wake every me
     aio          AsyncGroup and AsyncBatch
 
 Modules labelled "pure" do no I/O. Modules labelled "steps" are written as generators that a thread or an event loop
-drives (`coordination.steps`).
+drives (`client.steps`).
 
 Safety rests on two rules:
 

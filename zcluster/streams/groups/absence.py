@@ -11,12 +11,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from zcluster.coordination.steps import CALL_S, Steps
+from zcluster.base.text.formatting import plural
+from zcluster.client.steps import CALL_S, Steps
 from zcluster.errors import Compacted, Error
 from zcluster.machines.streams.records import StreamInfo
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups.layout import GroupState, Keys, split
-from zcluster.text.formatting import plural
 
 ABSENT_S: Final = 3.0
 BUSY_S: Final = 10.0

@@ -1,4 +1,4 @@
-"""Recipes (`coordination.steps`) that act on a whole group, whether or not the caller is one of its members.
+"""Recipes (`client.steps`) that act on a whole group, whether or not the caller is one of its members.
 
 Each reads the group's keys before it describes the stream. Stream ids never come back, so a group whose id differs from
 the later description certainly belongs to a deleted stream.
@@ -15,10 +15,10 @@ from typing import Any, Final, Literal
 from msgspec.structs import replace
 
 from zcluster.client.lookup import random_number
-from zcluster.coordination.steps import CALL_S, EitherKV, Steps
+from zcluster.client.steps import CALL_S, EitherKV, Steps
 from zcluster.errors import Compacted, Conflict, Error, InvalidInput, WrongType
+from zcluster.host.platform import Life
 from zcluster.machines.streams.records import StreamInfo, compacted
-from zcluster.platform import Life
 from zcluster.streams.arguments import checked_number
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups import origins

@@ -12,11 +12,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar, cast
 
 from zcluster.client.kv.transaction import AsyncTransaction
+from zcluster.client.steps import Steps, run_async
 from zcluster.coordination.arguments import checked_timeout
-from zcluster.coordination.steps import Steps, run_async
 from zcluster.coordination.trend import DEFAULT_S, Trend, measure
 from zcluster.errors import Closed, Compacted, Error, Timeout
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.streams.groups import admin, lag
 from zcluster.streams.groups.handle import BaseBatch, BaseGroup, Through, checked_target
 from zcluster.streams.groups.info import GroupInfo

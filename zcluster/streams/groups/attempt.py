@@ -28,7 +28,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from zcluster.client.kv.transaction import amend_put
-from zcluster.coordination.steps import Steps
+from zcluster.client.steps import Steps
 from zcluster.errors import Conflict, InvalidInput
 from zcluster.machines.streams.records import Record
 from zcluster.streams.groups.blame import Cause, cause_of, reason_of

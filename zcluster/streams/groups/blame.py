@@ -20,10 +20,10 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import Final
 
-from zcluster import platform
 from zcluster.client.lookup import random_number
 from zcluster.errors import Busy, Error, NoQuorum, NotSupported, Timeout, Unknown
-from zcluster.platform import Life
+from zcluster.host import platform
+from zcluster.host.platform import Life
 from zcluster.system import process
 from zcluster.transport import marks
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from zcluster.client.log import LOGGER
-from zcluster.coordination.steps import CALL_S, Steps
+from zcluster.client.steps import CALL_S, Steps
 from zcluster.errors import Conflict, LimitReached, NotSupported
 from zcluster.machines.streams.records import NewRecords
 from zcluster.streams.groups import letters, origins

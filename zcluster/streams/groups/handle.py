@@ -13,9 +13,10 @@ from typing import Any, ClassVar, Final, get_args, overload
 
 from msgspec.structs import replace
 
+from zcluster.base.text.notices import notify_once
 from zcluster.client.kv.lease import ttl_ms
 from zcluster.client.requests import timeout_ns
-from zcluster.coordination.steps import CALL_S, Steps
+from zcluster.client.steps import CALL_S, Steps
 from zcluster.errors import Closed, InvalidInput, LeaseExpired, Timeout, WrongType
 from zcluster.machines.streams.records import Record
 from zcluster.streams.arguments import checked_name, checked_number, checked_start
@@ -29,7 +30,6 @@ from zcluster.streams.groups.replay import Replayed, Replayer
 from zcluster.streams.groups.replaying import ReplayingMember
 from zcluster.streams.groups.warnings import NOT_REACHED
 from zcluster.streams.handle import BaseStream
-from zcluster.text.notices import notify_once
 from zcluster.transport import liveness
 
 PARTITIONS_MAX: Final = 256

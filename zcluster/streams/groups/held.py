@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zcluster.client.kv.pipeline import PipelineResult
-from zcluster.coordination.steps import EitherKV, Steps
+from zcluster.client.steps import EitherKV, Steps
 from zcluster.errors import LimitReached
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups.layout import GroupState, Keys, Position, Settings, encode

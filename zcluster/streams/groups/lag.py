@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from zcluster.client.steps import CALL_S, Steps
 from zcluster.config import ClusterSpec
-from zcluster.coordination.steps import CALL_S, Steps
 from zcluster.coordination.trend import Reading
+from zcluster.host.platform.clock import monotonic
 from zcluster.machines.streams.records import StreamInfo
-from zcluster.platform.clock import monotonic
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups import admin
 from zcluster.streams.groups.absence import explain_absence

@@ -16,7 +16,7 @@ from typing import Any, Final
 from urllib.parse import quote, unquote
 
 from zcluster.client.lookup import random_number
-from zcluster.coordination.steps import CALL_S, EitherKV, Steps
+from zcluster.client.steps import CALL_S, EitherKV, Steps
 from zcluster.errors import Conflict, LimitReached
 from zcluster.machines.streams.blocks import decode_payload, encode_payload
 from zcluster.machines.streams.records import NewRecords

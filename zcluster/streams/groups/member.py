@@ -1,4 +1,4 @@
-"""One member of a group, as recipes (`coordination.steps`) that threads and event loops share.
+"""One member of a group, as recipes (`client.steps`) that threads and event loops share.
 
     join --> refresh --> fetch --> hand out a batch --> commit, or count a failure --> ... --> leave
                 ^  twice a second, between batches: balance, notice a seek, move past other partitions' records
@@ -25,10 +25,11 @@ from typing import Any, Final, Literal, NamedTuple
 
 from msgspec.structs import replace
 
+from zcluster.base.text.notices import notify_once
 from zcluster.client.kv.pipeline import PipelineResult
 from zcluster.client.log import LOGGER
 from zcluster.client.shield import ThreadWakeup
-from zcluster.coordination.steps import CALL_S, POLL_S, Sleep, Steps, call_seconds, current_revision, is_outage
+from zcluster.client.steps import CALL_S, POLL_S, Sleep, Steps, call_seconds, current_revision, is_outage
 from zcluster.errors import (
     Closed,
     Compacted,
@@ -41,8 +42,8 @@ from zcluster.errors import (
     Timeout,
     Unknown,
 )
+from zcluster.host.platform.clock import monotonic
 from zcluster.machines.streams.records import Record, compacted
-from zcluster.platform.clock import monotonic
 from zcluster.streams.backend import StreamBackend
 from zcluster.streams.groups import admin, letters, restores
 from zcluster.streams.groups.absence import ABSENT_S, Absence
@@ -57,7 +58,6 @@ from zcluster.streams.groups.partition import Partition, backoff_s, pause_s
 from zcluster.streams.groups.unconfirmed import UnconfirmedCommits
 from zcluster.streams.groups.warnings import NOT_COMMITTED, NOTHING_COMMITTED, SINGLE_RECORDS
 from zcluster.streams.handle import StreamClient
-from zcluster.text.notices import notify_once
 
 REFRESH_S: Final = 0.5
 SLOW_S: Final = 1.0

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from zcluster.base.wire import TTL_MS_MAX
 from zcluster.client.log import LOGGER
+from zcluster.client.steps import Steps
 from zcluster.coordination.claims import holder_name
-from zcluster.coordination.steps import Steps
 from zcluster.streams.groups import admin, restores
 from zcluster.streams.groups.blame import Cause, Host, cause_of
 from zcluster.streams.groups.held import PARTITIONS_AT_ONCE, HeldPartitions

@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from zcluster.coordination.steps import CALL_S, EitherKV, Steps
+from zcluster.client.steps import CALL_S, EitherKV, Steps
 from zcluster.errors import InvalidInput
 from zcluster.machines.streams.records import NewRecords, StreamInfo
 from zcluster.streams.backend import StreamBackend

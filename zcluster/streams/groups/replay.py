@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from zcluster.coordination.steps import CALL_S, Steps
+from zcluster.client.steps import CALL_S, Steps
 from zcluster.errors import Compacted, Conflict, InvalidInput
 from zcluster.machines.streams.records import NewRecords, Record
 from zcluster.streams.backend import StreamBackend

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from zcluster.client.log import LOGGER
-from zcluster.coordination.steps import CALL_S, Steps
+from zcluster.client.steps import CALL_S, Steps
 from zcluster.errors import Compacted
 from zcluster.streams.groups import admin
 from zcluster.streams.groups.balance import Balancer, Plan

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from zcluster.coordination.steps import Steps
+from zcluster.client.steps import Steps
 from zcluster.errors import Compacted
 from zcluster.machines.streams.records import Page, milliseconds_of, time_of
 from zcluster.streams.backend import StreamBackend

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from zcluster.client.log import LOGGER
-from zcluster.coordination.steps import Steps
+from zcluster.client.steps import Steps
 from zcluster.streams.groups.held import HeldPartitions
 from zcluster.streams.groups.layout import Keys, Position, encode
 from zcluster.streams.groups.notices import AnyWakeup

@@ -23,7 +23,7 @@ import msgspec
 
 from zcluster.base.permissions import share
 from zcluster.config import write_durably
-from zcluster.guest.unfaked import os, read_bytes, write_bytes
+from zcluster.host.guest.unfaked import os, read_bytes, write_bytes
 from zcluster.tasks.actor_hosting.records import ActorRecord
 from zcluster.tasks.protocol import Assignment, Buffers, Context, Definition
 

@@ -18,8 +18,8 @@ from typing import Final
 
 import msgspec
 
-from zcluster import platform
 from zcluster.base.types import MS, SECOND, Nanoseconds
+from zcluster.host import platform
 from zcluster.node.disk_thread import RepeatedJob
 from zcluster.tasks import hosting
 from zcluster.tasks import protocol as p

@@ -23,7 +23,7 @@ import msgspec
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.config import ClusterSpec
 from zcluster.errors import StorageError
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.tasks import hosting
 from zcluster.tasks import protocol as p
 from zcluster.tasks.actor_hosting import records as a

@@ -8,11 +8,11 @@ from concurrent.futures import Future
 from typing import Any, ParamSpec, TypeVar
 
 from zcluster.config import ClusterSpec
-from zcluster.platform.clock import monotonic
-from zcluster.shipping.program import Program
+from zcluster.host.platform.clock import monotonic
 from zcluster.tasks.client.backend import AsyncTaskBackend, MapRequest, check_map_arguments
 from zcluster.tasks.client.cluster_aio import AsyncClusterTaskBackend
 from zcluster.tasks.client.pool import TaskFacade, pop_flags
+from zcluster.tasks.shipping.program import Program
 
 P = ParamSpec("P")
 T = TypeVar("T")

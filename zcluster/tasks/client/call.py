@@ -10,7 +10,7 @@ from zcluster.tasks.cuts import calls_of
 from zcluster.tasks.protocol import Buffers, Cut
 
 if TYPE_CHECKING:
-    from zcluster.shipping.definitions import PreparedCall
+    from zcluster.tasks.shipping.definitions import PreparedCall
 
 NOT_PREPARED: Final[Any] = None
 """Replaces `Call.prepared` when the call is done, to release the data of its context."""

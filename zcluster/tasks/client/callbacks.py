@@ -11,7 +11,7 @@ from typing import Final
 from zcluster.base.types import MS, NEVER, SECOND, Nanoseconds
 from zcluster.client.channel import Channel
 from zcluster.client.shield import start_thread
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host.platform.clock import monotonic_ns
 
 IDLE_S: Final = 10.0
 """The thread exits after this time without a callback."""

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 from zcluster.base.types import MS, NEVER, Nanoseconds
 from zcluster.client.channel import Channel
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call, CallTable
 

@@ -11,10 +11,7 @@ from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import CancelledError
 from typing import Any, Final, Protocol, TypeVar
 
-from zcluster import tracing
-from zcluster.shipping import payload
-from zcluster.shipping.definitions import PreparedCall
-from zcluster.shipping.pickling.futures import Futures
+from zcluster.base import tracing
 from zcluster.tasks.client.backend import MapRequest
 from zcluster.tasks.client.call import NOT_PREPARED
 from zcluster.tasks.client.cluster import ClusterTaskBackend
@@ -23,6 +20,9 @@ from zcluster.tasks.client.dependants import put_dependant
 from zcluster.tasks.client.futures import reclaim_in_thread
 from zcluster.tasks.client.map import Map, MapChunk
 from zcluster.tasks.protocol import KEYWORDS, Buffers, Options
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.definitions import PreparedCall
+from zcluster.tasks.shipping.pickling.futures import Futures
 from zcluster.tasks.worker import runner
 
 T = TypeVar("T")

@@ -18,7 +18,7 @@ from typing import Any, cast
 from zcluster.client.channel import latest_condition
 from zcluster.client.shield import ThreadWakeup, interruptible, reentered, shielded
 from zcluster.errors import InvalidInput
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.tasks.client.task_future import CANCELLED, FINISHED, TaskFuture
 from zcluster.tasks.options import SECONDS_MAX
 

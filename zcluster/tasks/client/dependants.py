@@ -19,9 +19,6 @@ from functools import partial
 from typing import Any, Final
 
 from zcluster.errors import Closed
-from zcluster.shipping.basic import BasicProgram
-from zcluster.shipping.calls import Outcome
-from zcluster.shipping.pickling.futures import Futures
 from zcluster.tasks.client.call import Call
 from zcluster.tasks.client.connection import RouterConnection
 from zcluster.tasks.client.futures import ClusterFuture
@@ -29,6 +26,9 @@ from zcluster.tasks.client.inputs import Dependencies, Ending
 from zcluster.tasks.client.waiting import Dependant
 from zcluster.tasks.protocol import AHEAD, RETURNED
 from zcluster.tasks.shared_files import InFile, SharedResult
+from zcluster.tasks.shipping.basic import BasicProgram
+from zcluster.tasks.shipping.calls import Outcome
+from zcluster.tasks.shipping.pickling.futures import Futures
 
 UNBOUNDED: Final = (
     "tasks that wait for their inputs hold more than 1 GiB of arguments. `submit` does not block, because one of the "

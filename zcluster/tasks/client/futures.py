@@ -13,14 +13,11 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from zcluster import tracing
+from zcluster.base import tracing
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.client.shield import interruptible, reentered, run_users_code, shielded
 from zcluster.errors import Closed
-from zcluster.platform.clock import monotonic_ns
-from zcluster.shipping import payload
-from zcluster.shipping.definitions import PreparedCall
-from zcluster.shipping.traced import add_carrier
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.tasks.client.backend import TaskBackend
 from zcluster.tasks.client.call import NOT_PREPARED, Call
 from zcluster.tasks.client.callbacks import Callbacks
@@ -28,6 +25,9 @@ from zcluster.tasks.client.connection import RouterConnection
 from zcluster.tasks.client.task_future import CANCELLED, FINISHED, PENDING, TaskFuture
 from zcluster.tasks.protocol import RETURNED, Buffers, TaskId
 from zcluster.tasks.shared_files import Lent
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.definitions import PreparedCall
+from zcluster.tasks.shipping.traced import add_carrier
 from zcluster.tasks.worker import runner, startup
 from zcluster.transport import liveness
 
@@ -134,7 +134,7 @@ class ClusterFuture(TaskFuture[T]):
         return f"<TaskFuture at {id(self):#x} state={state}>"
 
     def _repr_html_(self) -> str:
-        from zcluster.text.notebook import future_form
+        from zcluster.base.text.notebook import future_form
 
         prepared = self.prepared  # another thread clears the attribute when the task ends
         if self._state is not FINISHED:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from zcluster.base.types import MS, SECOND, Nanoseconds
 from zcluster.client.channel import Channel
 from zcluster.client.shield import interruptible, run_deferred, suppress_own_errors
-from zcluster.platform.clock import monotonic_ns
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.printing import room_in
 

@@ -9,7 +9,7 @@ from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from zcluster.text.escaping import escape
+from zcluster.base.text.escaping import escape
 
 if TYPE_CHECKING:
     from rich.progress import Progress

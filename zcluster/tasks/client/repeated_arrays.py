@@ -11,10 +11,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from zcluster import platform
-from zcluster.guest.unfaked import os
-from zcluster.shipping.pickling import arrays
+from zcluster.host import platform
+from zcluster.host.guest.unfaked import os
 from zcluster.tasks.shared_files import private_copy, write_parts
+from zcluster.tasks.shipping.pickling import arrays
 
 
 @dataclass

@@ -16,11 +16,11 @@ import sys
 from contextlib import suppress
 from typing import Final
 
+from zcluster.base.text.notices import notify
 from zcluster.errors import Closed
-from zcluster.platform.clock import monotonic, monotonic_ns
+from zcluster.host.platform.clock import monotonic, monotonic_ns
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client.connection import RouterConnection
-from zcluster.text.notices import notify
 from zcluster.transport import liveness
 
 REPEAT_S: Final = 1.0

@@ -10,7 +10,7 @@ from zcluster.tasks import protocol as p
 from zcluster.tasks.client.call import Call
 
 if TYPE_CHECKING:
-    from zcluster.shipping.definitions import PreparedCall
+    from zcluster.tasks.shipping.definitions import PreparedCall
 
 
 class SentDefinitions:

@@ -26,10 +26,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 from zcluster.base.internals import HidesInternals
 from zcluster.client.channel import futures_lock, holds_up_futures
 from zcluster.client.shield import run_users_code, shielded
-from zcluster.shipping import payload
-from zcluster.shipping.pickling.futures import reduce_future
 from zcluster.tasks.client.cancellation import in_event_loop
 from zcluster.tasks.protocol import ENDED, RETURNED, Buffers
+from zcluster.tasks.shipping import payload
+from zcluster.tasks.shipping.pickling.futures import reduce_future
 
 if TYPE_CHECKING:
     from zcluster.tasks.client.callbacks import Callbacks

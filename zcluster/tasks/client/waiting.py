@@ -15,10 +15,10 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from zcluster.base.types import NEVER, Nanoseconds
-from zcluster.shipping.calls import Outcome
 from zcluster.tasks.client.call import Call
 from zcluster.tasks.client.inputs import Dependencies
 from zcluster.tasks.shared_files import LENT_BYTES_MAX, InFile, Lent
+from zcluster.tasks.shipping.calls import Outcome
 
 WAITING_BYTES_MAX: Final = LENT_BYTES_MAX
 """Once the waiting calls hold this many bytes, submitting another call with inputs blocks, unless a waiting call has a

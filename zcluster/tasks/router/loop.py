@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Final
 
 import zmq
 
-from zcluster import platform
 from zcluster.base.types import MS, Nanoseconds
 from zcluster.config import AUTO_BALANCE, BALANCERS, FALLBACK_BALANCE, ClusterSpec, command, load_spec
-from zcluster.platform import Wakeup
+from zcluster.host import platform
+from zcluster.host.platform import Wakeup
 from zcluster.tasks import shared_files
 from zcluster.tasks.hosting import RouterActors
 from zcluster.tasks.router.backend import Backend

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from zcluster.base.text.formatting import shorten
 from zcluster.base.types import Nanoseconds
 from zcluster.node.disk_thread import RepeatedJob
 from zcluster.system.message_notes import CALL_FAILED, DIRECT_COPY, HANDED_BACK, TASK_PIPES, Pipes, TaskNote
@@ -24,7 +25,6 @@ from zcluster.tasks.router.backend import Backend
 from zcluster.tasks.router.frontend import Frontend
 from zcluster.tasks.router.task import BACKOFF, TaskRecord, WorkerRecord
 from zcluster.tasks.running import LoanTotals
-from zcluster.text.formatting import shorten
 
 NAME_MAX: Final = 60
 """A longer function name is shortened, so that a note fits into one write to the pipe."""

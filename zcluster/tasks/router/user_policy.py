@@ -19,13 +19,13 @@ from contextlib import suppress
 from typing import Any, Final
 
 from zcluster import events
+from zcluster.base.text.escaping import escape
 from zcluster.base.types import SECOND, Nanoseconds
 from zcluster.config import FALLBACK_BALANCE, ClusterSpec
 from zcluster.node.disk_thread import DiskThread
 from zcluster.tasks.balancing import IMPORT_S, TEXT_MAX, PolicyProcess, Question, Reply, TaskInfo, WorkerInfo
 from zcluster.tasks.router.dispatcher import Dispatcher
 from zcluster.tasks.router.task import TaskRecord, WorkerRecord
-from zcluster.text.escaping import escape
 from zcluster.transport.reactor import Reactor
 
 ANSWER_S: Final = 5

@@ -21,8 +21,8 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Final
 
-from zcluster import platform
-from zcluster.platform.clock import monotonic
+from zcluster.host import platform
+from zcluster.host.platform.clock import monotonic
 
 FORK_AWARE_THREADS: Final = (
     "zcluster",

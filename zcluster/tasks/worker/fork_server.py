@@ -30,16 +30,16 @@ from typing import TYPE_CHECKING, NoReturn
 
 import msgspec
 
-from zcluster import platform
 from zcluster.errors import LimitReached
-from zcluster.guest import modules
-from zcluster.platform import peers
-from zcluster.shipping import payload
+from zcluster.host import platform
+from zcluster.host.guest import modules
+from zcluster.host.platform import peers
+from zcluster.tasks.shipping import payload
 from zcluster.tasks.worker import runner, zygote
 from zcluster.tasks.worker.spares import Purpose, Spare, SpareRequest, purpose_of
 
 if TYPE_CHECKING:
-    from zcluster.shipping.program import Program
+    from zcluster.tasks.shipping.program import Program
 
 
 class ForkServer:

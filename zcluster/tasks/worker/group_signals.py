@@ -12,7 +12,7 @@ import signal
 import socket
 from contextlib import suppress
 
-from zcluster import platform
+from zcluster.host import platform
 
 
 class SignalWitness:

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster.platform import peers
+from zcluster.host.platform import peers
 from zcluster.tasks.worker import startup
 from zcluster.tasks.worker.runner import flush_output, use_inherited_streams
 from zcluster.tasks.worker.runner_protocol import encode, send_with_descriptors

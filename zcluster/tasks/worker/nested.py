@@ -17,15 +17,15 @@ from typing import Final
 
 from zcluster.base.types import NEVER, Nanoseconds
 from zcluster.config import ClusterSpec, load_spec
-from zcluster.platform.clock import monotonic_ns
-from zcluster.shipping.calls import Outcome
-from zcluster.shipping.definitions import Kind, PreparedCall
-from zcluster.shipping.program import Program
+from zcluster.host.platform.clock import monotonic_ns
 from zcluster.tasks import interrupt
 from zcluster.tasks import protocol as p
 from zcluster.tasks.protocol import Buffers
 from zcluster.tasks.running import RunningTask
 from zcluster.tasks.shared_files import Lent
+from zcluster.tasks.shipping.calls import Outcome
+from zcluster.tasks.shipping.definitions import Kind, PreparedCall
+from zcluster.tasks.shipping.program import Program
 from zcluster.tasks.worker import startup, zygote
 from zcluster.tasks.worker.custody import HeldTask
 from zcluster.tasks.worker.limits import timed_out

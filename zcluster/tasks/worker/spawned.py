@@ -20,12 +20,12 @@ from multiprocessing.reduction import ForkingPickler
 from types import TracebackType
 from typing import Any, Final, NamedTuple, NoReturn
 
-from zcluster import platform, tracing
-from zcluster.base import default_cluster
-from zcluster.guest import modules
-from zcluster.platform import peers
-from zcluster.shipping.imported import ImportedNamespace
+from zcluster.base import default_cluster, tracing
+from zcluster.host import platform
+from zcluster.host.guest import modules
+from zcluster.host.platform import peers
 from zcluster.tasks.forks import exit_fork
+from zcluster.tasks.shipping.imported import ImportedNamespace
 from zcluster.tasks.worker import runner, startup, zygote
 from zcluster.transport import liveness
 

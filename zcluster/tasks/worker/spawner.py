@@ -37,19 +37,20 @@ from operator import getitem, methodcaller
 from signal import SIGKILL
 from typing import Any, Final
 
-from zcluster import errors, platform
+from zcluster import errors
+from zcluster.base.text.notices import notify
 from zcluster.client.shield import start_thread
 from zcluster.config import ClusterSpec
-from zcluster.platform import peers
-from zcluster.platform.clock import monotonic
-from zcluster.shipping.importing import ImportingProgram
-from zcluster.shipping.pickling.plain import Evaluated
+from zcluster.host import platform
+from zcluster.host.platform import peers
+from zcluster.host.platform.clock import monotonic
 from zcluster.tasks import interrupt
 from zcluster.tasks.running import worker_of
+from zcluster.tasks.shipping.importing import ImportingProgram
+from zcluster.tasks.shipping.pickling.plain import Evaluated
 from zcluster.tasks.worker import runner, runner_start, spawned, startup, zygote
 from zcluster.tasks.worker.group_signals import SignalWitness
 from zcluster.tasks.worker.runner_process import describe_exit
-from zcluster.text.notices import notify
 from zcluster.transport import liveness
 from zcluster.transport.marks import own_id
 

@@ -17,7 +17,7 @@ for module in pkgutil.walk_packages(standard.__path__, "multiprocessing."):
         assert importlib.import_module(f"zcluster.{module.name}") is importlib.import_module(module.name)
 assert ours.pool.ThreadPool is importlib.import_module("multiprocessing.pool").ThreadPool
 assert sys.meta_path == hooks
-assert "zcluster.pool" not in sys.modules
+assert "zcluster.multiprocessing._pool" not in sys.modules
 
 differing = {name for name in dir(standard.pool) if getattr(ours.pool, name) is not getattr(standard.pool, name)}
 assert {name for name in differing if name[:2] != "__"} == {"Pool"}

@@ -21,7 +21,9 @@ ANALYSIS = ("program", "namespace", "selection", "globals", "pickling.pickler", 
 
 def loaded_analysis(_=None):
     return [
-        name for name in sys.modules if name.removeprefix("zcluster.shipping.") in ANALYSIS or name == "cloudpickle"
+        name
+        for name in sys.modules
+        if name.removeprefix("zcluster.tasks.shipping.") in ANALYSIS or name == "cloudpickle"
     ]
 
 

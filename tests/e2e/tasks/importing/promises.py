@@ -131,7 +131,7 @@ def workers_belong_to_the_cluster(cluster):
 def count_forks():
     from zcluster.transport import liveness
 
-    return liveness.forks, "colorsys" in sys.modules, "zcluster.shipping.namespace" in sys.modules
+    return liveness.forks, "colorsys" in sys.modules, "zcluster.tasks.shipping.namespace" in sys.modules
 
 
 def the_fork_server_imports_the_runner_beside_the_preloads(cluster):

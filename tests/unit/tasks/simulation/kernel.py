@@ -19,8 +19,8 @@ from select import POLLIN
 from greenlet import getcurrent, greenlet
 
 from zcluster.base.types import MS, NEVER, SECOND
-from zcluster.shipping import calls
 from zcluster.tasks import interrupt
+from zcluster.tasks.shipping import calls
 from zcluster.tasks.worker import runner, startup
 
 US = MS // 1000

@@ -29,22 +29,22 @@ from tests.unit.held_disk import HeldDisk
 from tests.unit.tasks.simulation import memory, sockets, stubs
 from tests.unit.tasks.simulation.kernel import US, Pollable, kernel
 from tests.unit.tasks.simulation.sockets import Poller, Socket, ZmqSocket, look_up
-from zcluster import platform
 from zcluster.base.exit_codes import EXIT_SHORTAGE
 from zcluster.base.types import MS, NEVER, SECOND
 from zcluster.config import ClusterSpec
-from zcluster.platform import clock, peers
+from zcluster.host import platform
+from zcluster.host.platform import clock, peers
 from zcluster.tasks.worker import runner
 from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.transport import sockets as transport
 
 ZYGOTE_PID = 2
 OTHER_MODULES = (
-    "pool.loops",
-    "pool.requests",
-    "pool.shares",
-    "pool.traffic",
-    "shipping.calls",
+    "multiprocessing._pool.loops",
+    "multiprocessing._pool.requests",
+    "multiprocessing._pool.shares",
+    "multiprocessing._pool.traffic",
+    "tasks.shipping.calls",
     "transport.datagrams",
     "transport.liveness",
     "transport.marks",
@@ -304,10 +304,12 @@ BY_NAME = {
     "start_ticks": lambda pid: 1,
 }
 BY_PLACE = {
-    "shipping.description:prepare_runner": nothing,
-    "shipping.description:read": lambda program: SimpleNamespace(startup=SimpleNamespace(fork_address="", keep=False)),
-    "shipping.description:read_process": nothing,
-    "shipping.namespace:Namespace": stubs.Namespace,
+    "tasks.shipping.description:prepare_runner": nothing,
+    "tasks.shipping.description:read": lambda program: SimpleNamespace(
+        startup=SimpleNamespace(fork_address="", keep=False)
+    ),
+    "tasks.shipping.description:read_process": nothing,
+    "tasks.shipping.namespace:Namespace": stubs.Namespace,
     "tasks.client.futures:threading": SimpleNamespace(Thread=Absent),
     "tasks.shared_files:ClientFiles.open": nothing,
     "tasks.shared_memory:memoryview": lambda mapping: mapping,
@@ -325,7 +327,7 @@ BY_PLACE = {
 def install():
     sys.tracebacklimit = 0  # formatting the frames of failed tasks would take a sixth of the time
     names = [found.name for found in pkgutil.walk_packages(zcluster.tasks.__path__, "zcluster.tasks.")]
-    names = [name for name in names if not name.endswith(("__main__", "aio"))]
+    names = [name for name in names if not name.endswith(("__main__", "aio")) and ".shipping" not in name]
     names += [f"zcluster.{name}" for name in OTHER_MODULES]
     for name in [*names, *(f"zcluster.{place.partition(':')[0]}" for place in BY_PLACE)]:
         importlib.import_module(name)

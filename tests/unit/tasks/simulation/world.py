@@ -29,7 +29,6 @@ from tests.unit.tasks.simulation.kernel import US, kernel
 from tests.unit.tasks.simulation.oracle import Oracle
 from zcluster.base.types import MS, NEVER, SECOND
 from zcluster.config import NodeSpec, make_settings
-from zcluster.shipping.calls import CHUNK_RESULT_BYTES
 from zcluster.tasks import protocol as p
 from zcluster.tasks.client import cancellation
 from zcluster.tasks.client.backend import MapRequest
@@ -42,6 +41,7 @@ from zcluster.tasks.router.invariants import check_invariants
 from zcluster.tasks.router.loans import RouterLoans
 from zcluster.tasks.router.loop import Router
 from zcluster.tasks.running import FINISH, Run
+from zcluster.tasks.shipping.calls import CHUNK_RESULT_BYTES
 from zcluster.tasks.worker import custody, loop
 
 SETTINGS = make_settings(nodes=1, workers=1, transport="ipc")

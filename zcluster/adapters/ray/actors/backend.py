@@ -31,7 +31,7 @@ from zcluster.adapters.ray.actors.host import (
 from zcluster.adapters.ray.results import OBJECT_STORE
 from zcluster.adapters.results import with_inputs
 from zcluster.errors import Conflict, Timeout, WrongType
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 from zcluster.tasks.options import RAY
 from zcluster.tasks.protocol import Options
 

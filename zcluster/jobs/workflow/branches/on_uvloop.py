@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import TYPE_CHECKING, TypeVarTuple
 
-from zcluster.platform.clock import monotonic
+from zcluster.host.platform.clock import monotonic
 
 if TYPE_CHECKING:
     from asyncio import SelectorEventLoop as Loop  # uvloop's stubs disagree with asyncio's signatures

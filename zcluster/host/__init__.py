@@ -1,0 +1,8 @@
+"""What zcluster runs on: the kernel, and the interpreter of a user's program.
+
+Each package imports only those listed above it:
+
+    guest/      living in a user's process, whose tests may replace parts of the interpreter
+    platform/   the system calls that differ by kernel, and the clock
+    release/    keeping a process on the release that it started with, and the former names of modules
+"""

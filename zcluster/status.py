@@ -1,0 +1,5 @@
+"""Stored pickles name this module."""
+
+from zcluster.host.release import moved
+
+moved.forward(__name__)

@@ -1,0 +1,121 @@
+"""The runner's side of `importing`: run calls in a process that has imported the script itself.
+
+Each such runner imports this module, so it needs none of the modules that rebuild a program.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from zcluster.base import tracing
+from zcluster.tasks.cuts import Cursor
+from zcluster.tasks.forks import exit_fork
+from zcluster.tasks.protocol import KEYWORDS, RETURNED, TRACED, UNCOUNTED, Buffers, Context, Definition, Options
+from zcluster.tasks.shared_files import RunnerFiles
+from zcluster.tasks.shipping import calls, payload, traced
+from zcluster.tasks.shipping.definitions import Kind, UnpackedDefinition
+from zcluster.tasks.shipping.pickling.standard import StandardPickler
+from zcluster.transport import liveness
+
+_dump_result: Final = StandardPickler("result")
+
+
+class ImportedNamespace:
+    """Takes the place of `Namespace`, with the same attributes. The runner exits after `tasks_max` tasks.
+
+    Args:
+        can_break: follow the rules of `ProcessPoolExecutor`; see `_run_or_break`.
+    """
+
+    def __init__(self, tasks_max: int | None, can_break: bool = False) -> None:
+        self._can_break = can_break
+        self.finished = False
+        self.on_prepare: Callable[[], None] = lambda: None
+        self.on_ready: Callable[[], None] = lambda: None
+        self.chunk_failures: list[bytes] = []
+        self._tasks_left = tasks_max
+        self._functions: dict[bytes, UnpackedDefinition] = {}
+        self._options: dict[bytes, Options] = {}  # by the key of the context
+
+    def learn(self, definition: Definition) -> None:
+        if definition.blob[0] in (Kind.FUNCTION, Kind.FRESH):
+            self._functions[definition.key] = UnpackedDefinition(definition)
+
+    def add_context(self, context: Context) -> None:
+        self._options[context.key] = context.options
+
+    def forget(self, key: bytes) -> None:
+        self._functions.pop(key, None)
+        self._options.pop(key, None)
+
+    def run(
+        self,
+        function_key: bytes,
+        context_key: bytes,
+        data: bytes,
+        buffers: Buffers,
+        flags: int,
+        files: RunnerFiles | None = None,
+        cursor: Cursor | None = None,
+    ) -> calls.Outcome:
+        """Run one task. As in the standard pools, each task looks its function up again.
+
+        Raises:
+            BaseException: With `can_break`, the call cannot be unpickled. The error ends the runner.
+        """
+        if self._tasks_left is not None and not flags & UNCOUNTED:
+            self._tasks_left -= 1
+            self.finished = self.finished or self._tasks_left <= 0
+        definition, options = self._functions[function_key], self._options[context_key]
+        load = partial(pickle.loads, definition.data)
+        if flags & TRACED and tracing.active() is None:
+            self.on_prepare()
+            tracing.use_environment()
+            self.on_ready()
+        if self._can_break:  # such a call has no timeout to suspend
+            return _run_or_break(load(), data, buffers, flags, files)
+        self.on_prepare()  # loading may import a module
+        try:
+            function = load()
+        except BaseException as error:
+            return calls.failed_call(error, _dump_result)
+        self.on_ready()
+        reload = load if definition.kind == Kind.FRESH else None
+        failures = self.chunk_failures
+        return calls.run_call(function, data, buffers, flags, _dump_result, files, failures, reload, cursor, options)
+
+
+def _run_or_break(
+    function: Callable[..., Any], data: bytes, buffers: Buffers, flags: int, files: RunnerFiles | None
+) -> calls.Outcome:
+    """Like `calls.run_call`, by the rules of `ProcessPoolExecutor`.
+
+    An error in unpickling the arguments is raised, and a coroutine is not run. If the result or the exception cannot be
+    pickled, the outcome is the pickler's own error.
+    """
+    if flags & TRACED and buffers and (spans := tracing.active()) is not None:
+        with spans.run_task(function, bytes(buffers[-1])) as span:
+            outcome = _run_or_break(function, data, buffers, flags & ~TRACED, files)
+            if outcome.status != RETURNED:
+                traced.note_failure(span, outcome.data)
+        return outcome
+    arguments = calls._load_arguments(data, buffers, files)
+    forks = liveness.forks
+    try:
+        value = function(*arguments[0], **arguments[1]) if flags & KEYWORDS else function(*arguments)
+        if liveness.forks != forks:
+            exit_fork()
+        del arguments  # their memory may be needed for the result
+        data, views = payload.dump_parts(value, _dump_result)
+        return calls.Outcome(RETURNED, data, None) if views is None else calls._large_outcome(data, views, flags, files)
+    except BaseException as error:
+        if liveness.forks != forks:
+            exit_fork(error)
+        try:
+            _dump_result(error)
+        except BaseException as refusal:
+            return calls.failed_call(refusal, _dump_result)
+        return calls.failed_call(error, _dump_result)
