@@ -39,8 +39,8 @@ from zcluster.tasks.worker import runner_protocol as rp
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
-    from zcluster.api import Client
     from zcluster.apps.consumers import Consumer
+    from zcluster.jobs.model.interface import JobClient
 
 Function = Callable[[Any], Any]
 
@@ -72,7 +72,7 @@ class MemberLoop:
     """
 
     def __init__(
-        self, client: Client, consumer: Consumer, function: Function, tell: Callable[[Note], None], deploy_id: str
+        self, client: JobClient, consumer: Consumer, function: Function, tell: Callable[[Note], None], deploy_id: str
     ) -> None:
         self._deploy_id = deploy_id
         self._warnings: list[str] | None = None

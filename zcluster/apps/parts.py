@@ -15,13 +15,25 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from types import FunctionType
-from typing import TYPE_CHECKING, ClassVar, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, ClassVar, Final, Literal, NamedTuple, Protocol
 
 from zcluster.errors import InvalidInput
 
 if TYPE_CHECKING:
-    from zcluster.api import Client
+    from zcluster.actors.backend import ActorBackend
+    from zcluster.jobs.model.interface import JobClient
+    from zcluster.services.backend import ServiceBackend
     from zcluster.tasks.shipping.program import Program
+
+    class PartClient(JobClient, Protocol):
+        """What a part uses of a `Client`."""
+
+        @property
+        def actor_backend(self) -> ActorBackend: ...
+
+        @property
+        def service_backend(self) -> ServiceBackend: ...
+
 
 Kind = Literal["service", "consumer"]
 
@@ -44,7 +56,7 @@ class Host(NamedTuple):
         application_id: the same for all parts of one run of the module, and different for each run.
     """
 
-    client: Client
+    client: PartClient
     module: str
     program: Program | None
     set_up: Callable[[], None]

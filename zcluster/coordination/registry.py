@@ -20,7 +20,7 @@ from zcluster.errors import Closed, Error
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
-    from zcluster.api import Client
+    from zcluster.client.interface import StoreClient
 
 ROUND_S: Final = 1.0
 ROUND_S_PER_INSTANCE: Final = 0.001
@@ -46,7 +46,7 @@ liveness.after_fork(_reset_after_fork)
 class Record:
     """An instance, from its entry into the store until it is closed."""
 
-    def __init__(self, instance: Instance, client: Client) -> None:
+    def __init__(self, instance: Instance, client: StoreClient) -> None:
         self.instance = instance
         self._client = weakref.ref(client)
         self._name = (client.systems.store.address, *instance.identity)

@@ -18,7 +18,7 @@ from zcluster.coordination.queue import path
 from zcluster.coordination.registry import Record
 
 if TYPE_CHECKING:
-    from zcluster.api import Client
+    from zcluster.client.interface import StoreClient
 
 
 class Registration:
@@ -35,7 +35,7 @@ class Registration:
     replaced if `key_bytes_max` is below 77, `transaction_ops_max` below 6 or `lease_keys_max` below 3.
     """
 
-    def __init__(self, client: Client, service: str, address: str, ttl: float, name: str | None) -> None:
+    def __init__(self, client: StoreClient, service: str, address: str, ttl: float, name: str | None) -> None:
         check_client(client, "register")
         self.service = service
         self.address = text(address, "an address")

@@ -17,16 +17,16 @@ from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.model.records import FORMAT, JobRecord, QueueKeys
 from zcluster.jobs.model.transitions import Lost, Outcome, Raised, Write
 from zcluster.jobs.workflow import logs
-from zcluster.jobs.workflow.journal import Journal
 from zcluster.jobs.workflow.run import Run, current
+from zcluster.jobs.workflow.run_state import RunState
 from zcluster.tasks.interrupt import Interrupted
 
 KEYS = QueueKeys("mail")
 CLAIM = JobRecord(FORMAT, "shop:send", 1, 1, b"", 0, state="running", attempt=1)
 
 
-def journal_of(record: JobRecord = CLAIM) -> Journal:
-    return Journal(KEYS, "order-7", records.encode(record), zcluster.connect)
+def journal_of(record: JobRecord = CLAIM) -> RunState:
+    return RunState(KEYS, "order-7", records.encode(record), zcluster.connect)
 
 
 def store(outcome: Outcome | None, **fields: Any) -> None:

@@ -26,16 +26,16 @@ from zcluster.jobs.model.transitions import add_write
 from zcluster.jobs.options import Duration, checked_queue
 
 if TYPE_CHECKING:
-    from zcluster.api import AsyncClient
+    from zcluster.client.interface import AsyncStoreClient
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class AsyncJob[T](BaseJob["AsyncClient"]):
+class AsyncJob[T](BaseJob["AsyncStoreClient"]):
     """A `Job` whose calls are awaited. Cancelling a wait leaves the job alone."""
 
-    _client: AsyncClient
+    _client: AsyncStoreClient
 
     async def result(self, timeout: float | None = None) -> T:
         """See Job.result."""
@@ -81,7 +81,7 @@ class AsyncJob[T](BaseJob["AsyncClient"]):
         return await run_async(kv, single_job.send(self._handle, name, value, id, kv.backend))
 
 
-class AsyncJobs(BaseJobs["AsyncClient"]):
+class AsyncJobs(BaseJobs["AsyncStoreClient"]):
     """The type of `client.aio.jobs`. Concurrent calls of one event loop share their writes."""
 
     @overload

@@ -24,15 +24,16 @@ from zcluster.jobs.model.transitions import add_write
 from zcluster.jobs.options import Duration, checked_integer, checked_queue
 
 if TYPE_CHECKING:
-    from zcluster.api import AsyncClient, Client
+    from zcluster.client.interface import AsyncStoreClient
     from zcluster.jobs.client.task_calls import TaskCalls
+    from zcluster.jobs.model.interface import JobClient
     from zcluster.jobs.runner.job_runner import JobRunner, Source
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class BaseJob[C: "Client | AsyncClient"]:
+class BaseJob[C: "JobClient | AsyncStoreClient"]:
     """The part of a job's handle that is the same for threads and event loops. Handles of one job are equal."""
 
     def __init__(self, client: C, handle: Handle) -> None:
@@ -73,7 +74,7 @@ class BaseJob[C: "Client | AsyncClient"]:
         return f"<zcluster.{type(self).__name__} {self.id!r} in queue {self.queue!r}>"
 
 
-class BaseJobs[C: "Client | AsyncClient"]:
+class BaseJobs[C: "JobClient | AsyncStoreClient"]:
     """The part of the facade that is the same for threads and event loops.
 
     Args:
@@ -141,7 +142,7 @@ class BaseJobs[C: "Client | AsyncClient"]:
         return self._options.queue or DEFAULT_QUEUE if queue is None else queue
 
 
-class Job[T](BaseJob["Client"]):
+class Job[T](BaseJob["JobClient"]):
     """The handle of a job. It can be pickled. Every call raises UnknownJob once the job is no longer kept."""
 
     def result(self, timeout: float | None = None) -> T:
@@ -248,11 +249,11 @@ class Job[T](BaseJob["Client"]):
         kv = self._client.kv
         return run(kv, single_job.send(self._handle, name, value, id, kv.backend))
 
-    def __reduce__(self) -> tuple[type[Self], tuple[Client, Handle]]:
+    def __reduce__(self) -> tuple[type[Self], tuple[JobClient, Handle]]:
         return type(self), (self._client, Handle(self.queue, self.id, self._handle.directory))
 
 
-class Jobs(BaseJobs["Client"]):
+class Jobs(BaseJobs["JobClient"]):
     """The type of `client.jobs`. See docs/jobs.md."""
 
     @overload

@@ -7,6 +7,7 @@ figures       the counts and durations of each function's jobs, for the metrics
 definition    the decorator; `schedule` has cron lines, and `django_tasks` recognizes Django's tasks
 request       a new job; `shell_arguments` has arguments from a command line
 info          the reports that users see; `exceptions` describes an exception
+interface     the protocol by which jobs annotate a client
 presence      the proof that a process is alive
 retention     when ended jobs may be deleted, and how
 """

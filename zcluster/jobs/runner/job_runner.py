@@ -42,7 +42,7 @@ from zcluster.tasks.shipping.setup import own_modules
 from zcluster.transport import liveness
 
 if TYPE_CHECKING:
-    from zcluster.api import Client
+    from zcluster.jobs.model.interface import JobClient
 
 Source = ModuleType | str | Function
 
@@ -147,7 +147,7 @@ class JobRunner:
 
     def __init__(
         self,
-        client: Client,
+        client: JobClient,
         sources: Iterable[Source],
         queues: Iterable[str],
         skip_delays: bool,

@@ -26,6 +26,7 @@ from zcluster.jobs.model.transitions import Write
 from zcluster.jobs.retries import Abort, members
 from zcluster.jobs.values import decode_plain
 from zcluster.jobs.workflow import deadlines
+from zcluster.jobs.workflow.caught import CaughtFailures
 from zcluster.jobs.workflow.journal import Journal
 
 CODE_ERRORS: Final = (LookupError, AttributeError, TypeError, NameError, ImportError)
@@ -87,12 +88,14 @@ class Provenance:
             return False
         return self.is_replaying() or any(isinstance(one, CODE_ERRORS) for one in errors)
 
-    def may_keep_path(self, error: BaseException) -> bool:
-        """Return whether a retry may replay the attempt that a deploy has failed: no step needs to be called again."""
-        journal = self._journal
-        if any(outcome.kind == "failure" and not outcome.at for outcome in list(journal.outcomes.values())):
+    def may_keep_path(self, error: BaseException, caught: CaughtFailures | None) -> bool:
+        """Return whether a retry may replay the attempt that a deploy has failed: no step needs to be called again.
+
+        `caught` is None if the run has come to no step or wait.
+        """
+        if any(outcome.kind == "failure" and not outcome.at for outcome in list(self._journal.outcomes.values())):
             return False  # those of this run have no time
-        return journal.before_wait is None or self.is_replaying() or not journal.caught.culprits(error)
+        return caught is None or self.is_replaying() or not caught.culprits(error)
 
 
 def _has_early_parent(journal: Journal) -> bool:

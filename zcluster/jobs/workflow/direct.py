@@ -24,8 +24,9 @@ from zcluster.jobs.model.request import Options
 from zcluster.jobs.values import PLAIN, UNTYPED, decode_plain, signature_of
 from zcluster.jobs.workflow import children, compensations
 from zcluster.jobs.workflow.call_site import Use
-from zcluster.jobs.workflow.journal import Journal, enclosing_step, setting
+from zcluster.jobs.workflow.journal import enclosing_step, setting
 from zcluster.jobs.workflow.run import Child, EndedSleep, Run, current
+from zcluster.jobs.workflow.run_state import RunState
 from zcluster.jobs.workflow.step_names import repeated
 from zcluster.jobs.workflow.step_retries import is_retried
 from zcluster.jobs.workflow.steps import encode_result
@@ -116,7 +117,7 @@ class DirectRun(Run):
         self._received: set[str] = set()
 
     @property
-    def _journal(self) -> Journal:  # type: ignore[override]
+    def _journal(self) -> RunState:  # type: ignore[override]
         """Raise NotSupported, so that each inherited method that needs the store fails with advice."""
         _needs_cluster("the store (run.client, run.transaction)")
 

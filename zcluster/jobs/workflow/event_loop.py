@@ -20,7 +20,7 @@ from zcluster.transport import liveness
 if TYPE_CHECKING:
     import asyncio
 
-    from zcluster.jobs.workflow.journal import Journal
+    from zcluster.jobs.workflow.run_state import RunState
 
 
 _starting: Final = threading.Lock()
@@ -36,7 +36,7 @@ def get() -> asyncio.AbstractEventLoop:
     return loop.new_loop()
 
 
-def run_body(journal: Journal, call: Callable[[], Any]) -> Coroutine[Any, Any, Any]:
+def run_body(journal: RunState, call: Callable[[], Any]) -> Coroutine[Any, Any, Any]:
     """Return a coroutine that awaits `call()` as the function of a job."""
     from zcluster.jobs.workflow.branches import loop
 

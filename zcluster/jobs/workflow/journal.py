@@ -3,6 +3,8 @@
 Every write compares the job's record with the claim that started this run. So a run that was cancelled or replaced
 stores nothing: it gets `Replaced` instead. While the store is unavailable or full, a call waits for it.
 The one exception is `commit_effect`, for the steps that a run has left behind.
+
+The parts of a workflow build on the journal, which knows none of them. `run_state` holds them.
 """
 
 from __future__ import annotations
@@ -21,9 +23,10 @@ from msgspec.structs import replace
 
 from zcluster.base.raising import drop_traceback
 from zcluster.client.steps import Steps, run
-from zcluster.errors import Busy, NoQuorum, Timeout, Unknown
+from zcluster.errors import Busy, NoQuorum, Timeout, Unknown, WrongType
 from zcluster.jobs.calls.overview import has_compensations
 from zcluster.jobs.model import records, transitions
+from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.model.records import FORMAT, DataKeys, JobRecord, QueueKeys, StepRecord, Wait
 from zcluster.jobs.model.request import CLOCK, check_size
 from zcluster.jobs.model.transitions import Declined, Restarted, Version, Write, add_write
@@ -33,13 +36,8 @@ if TYPE_CHECKING:
     import weakref
     from asyncio import Future
 
-    from zcluster.api import Client
     from zcluster.client.kv.transaction import Transaction
-    from zcluster.jobs.workflow.branches.timeline import Timeline
-    from zcluster.jobs.workflow.caught import CaughtFailures
-    from zcluster.jobs.workflow.child_results import FanOut
-    from zcluster.jobs.workflow.deploys import Provenance
-    from zcluster.jobs.workflow.fallbacks import Fallbacks
+    from zcluster.jobs.model.interface import JobClient
 
 T = TypeVar("T")
 
@@ -139,7 +137,6 @@ class Journal:
         failed_children: name -> queue and id, for each child whose failure this run has raised.
         has_received: this run has called `receive`.
         may_rerun: False once a job with `rerun=False` has begun. A fault must then not start it again.
-        timeline: orders the branches of an `async def`.
         in_flight: the steps that have begun and are not stored yet, on any thread.
         threads: each call that a step has in progress on another thread -> that step.
         body_calls: each call that the body has in progress on a thread, outside steps -> the future that it awaits.
@@ -162,18 +159,10 @@ class Journal:
         backoffs: the back-offs of steps in which this run waits, by the name of their sleep.
         places: the waits that this run has come to; see `deadlines.place_of`.
         before_wait: is called before the run is suspended.
-        fallbacks: the timeouts that a retry keeps. It is set with `before_wait`, at the first step or wait.
-        caught: the failures of steps that a retry keeps. It is set likewise.
-        fan_out: the children whose results are outstanding. It is set likewise.
-        provenance: the code that has run the workflow. It is set likewise.
         code_version: returns the version of the code that runs now.
         enclosures: name -> the step in whose function this run has used that name, if it has in any.
     """
 
-    fallbacks: Fallbacks
-    caught: CaughtFailures
-    fan_out: FanOut
-    provenance: Provenance
     code_version: Callable[[], str]
     has_data = False
     early_kinds: frozenset[str] = frozenset()
@@ -189,13 +178,12 @@ class Journal:
     may_rerun = True
     ending: Ending | None = None
     raised: BaseException | None = None
-    timeline: Timeline | None = None
     before_wait: Callable[[], None] | None = None
     after_landing: Callable[[], None] | None = None
     final_error: Exception | None = None
     _ended_steps: frozenset[str] = frozenset()  # those in whose functions the ending was raised
 
-    def __init__(self, keys: QueueKeys, job_id: str, claim: bytes, connect: Callable[[], Client]) -> None:
+    def __init__(self, keys: QueueKeys, job_id: str, claim: bytes, connect: Callable[[], JobClient]) -> None:
         self.keys = keys
         self.id = job_id
         self.record: JobRecord = records.JOB.read(job_id, claim)
@@ -429,8 +417,6 @@ class Journal:
 
     def flush_history(self) -> None:
         """Store the order of the events so far. This comes before each effect that may depend on it."""
-        if self.timeline is not None and self.timeline.turns is not None:
-            self.timeline.history.flush()
 
     def begin_once(self) -> bool:
         """Note that the job's function is about to be called. Return False if it has been called before."""
@@ -452,9 +438,18 @@ class Journal:
         if self.ending is None or not isinstance(ending, Suspend):
             self.ending = ending
         self._ended_steps |= {enclosing_step.get()}
-        if self.timeline is not None:
-            self.timeline.note_ending()
+        self._note_ending()
         raise self.ending
+
+    def _note_ending(self) -> None:
+        """Tell the run's branches that it ends."""
+
+    def _note_landing(self) -> None:
+        """Tell the run's branches that no step is in flight any more."""
+
+    def _handled_errors(self) -> list[BaseException]:
+        """Return the exceptions that the job's function has caught."""
+        return []
 
     def suspend(self, wait: Wait) -> NoReturn:
         if self.before_wait is not None:
@@ -493,11 +488,9 @@ class Journal:
         The parts of a workflow refer to each other, so only the garbage collector frees them. They must not keep the
         stored results, or the function's variables in a traceback. A thread that outlives the run reads the steps anew.
         """
-        errors = [self.raised, self.ending, self.final_error]
+        errors = [self.raised, self.ending, self.final_error, *self._handled_errors()]
         if isinstance(self.ending, Halt):
             errors.append(self.ending.error)
-        if self.before_wait is not None:
-            errors += [*self.fallbacks.handled_errors(), *(end.error for end in list(self.caught.ends))]
         for error in errors:
             if error is not None:
                 drop_traceback(error)
@@ -534,10 +527,22 @@ class Journal:
         is_thread = self.threads.pop(step, None) is not None
         if self.after_landing is not None:
             self.after_landing()
-        elif self.timeline is not None and not self.in_flight and not is_thread:
-            self.timeline.wake()
+        elif not self.in_flight and not is_thread:
+            self._note_landing()
 
     def drain(self) -> None:
         """Wait for the steps that other threads have in flight, which the next run would otherwise repeat."""
         while self.in_flight and self.is_draining():
             time.sleep(DRAIN_POLL_S)
+
+
+@contextmanager
+def reading(journal: Journal, what: str) -> Iterator[None]:
+    """Decline or halt the job if the block cannot decode a stored value. The workflow must not see a failed step."""
+    try:
+        yield
+    except Exception as error:
+        journal.decline_if_allowed(f"{what} cannot be read: {describe(error).error}")
+        unfit = WrongType(f"the code no longer fits {what}: {error}. Mend the code, deploy it, and retry the job")
+        unfit.__cause__ = error
+        journal.halt(unfit, Unfit)

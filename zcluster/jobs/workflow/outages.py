@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Final
 from zcluster.errors import Error, NoQuorum, NotRunning, Timeout, Unknown
 
 if TYPE_CHECKING:
-    from zcluster.api import Client
+    from zcluster.jobs.model.interface import JobClient
 
 PROBE_S: Final = 1.0
 PROBED_NAME: Final = "zcluster-probe"
 _SYMPTOMS: Final = (NoQuorum, Unknown, Timeout, NotRunning)
 
 
-def is_from_outage(error: BaseException, connect: Callable[[], Client]) -> bool:
+def is_from_outage(error: BaseException, connect: Callable[[], JobClient]) -> bool:
     """Judge the exception of a job. On a cluster with its own data, every exception is the job's failure.
 
     An error counts only while the store or the streams do not answer. Its other causes, such as another cluster or a

@@ -13,8 +13,7 @@ from zcluster.jobs.model import records, shell_arguments
 from zcluster.jobs.model.definition import Function
 from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.values import NO_ARGUMENTS, Signature, count_positional, decode_plain
-from zcluster.jobs.workflow.journal import LOGGER, Journal
-from zcluster.jobs.workflow.steps import reading
+from zcluster.jobs.workflow.journal import LOGGER, Journal, reading
 
 OUTCOME: Final = "parameters"
 

@@ -12,7 +12,8 @@ from zcluster.jobs.model.records import Wait
 from zcluster.jobs.model.request import CLOCK
 from zcluster.jobs.model.transitions import Write
 from zcluster.jobs.values import NONE, decode_plain
-from zcluster.jobs.workflow.journal import LOGGER, Journal
+from zcluster.jobs.workflow.journal import LOGGER
+from zcluster.jobs.workflow.run_state import RunState
 
 
 class ReceiveCall:
@@ -25,7 +26,7 @@ class ReceiveCall:
 
     poll_interval = 0
 
-    def __init__(self, journal: Journal, name: str, number: int, keeps: bool) -> None:
+    def __init__(self, journal: RunState, name: str, number: int, keeps: bool) -> None:
         self.name = messages.step_name(name, number)
         self.event_name = f"receive {number} {name}"
         self.wait = Wait(name, records.sent_signal(name), call=number - 1)
@@ -120,7 +121,7 @@ class ReceiveCall:
             )
 
 
-def warn_of_unreceived(journal: Journal) -> None:
+def warn_of_unreceived(journal: RunState) -> None:
     """Log a warning if a workflow that has called `receive` returns while further values wait."""
     if journal.read(lambda: listing(journal.data.later_messages, limit=1)):
         LOGGER.warning(

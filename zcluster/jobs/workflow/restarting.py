@@ -14,7 +14,8 @@ from zcluster.errors import Busy, TooLarge
 from zcluster.jobs.calls.overview import listing
 from zcluster.jobs.model import records
 from zcluster.jobs.model.records import OLD_HISTORY
-from zcluster.jobs.workflow.journal import LOGGER, Journal, patiently
+from zcluster.jobs.workflow.journal import LOGGER, patiently
+from zcluster.jobs.workflow.run_state import RunState
 
 if TYPE_CHECKING:
     from zcluster.client.kv.transaction import Transaction
@@ -25,7 +26,7 @@ PAGE: Final = 500
 _OTHER_OPERATIONS: Final = 2
 
 
-def delete_old_history(journal: Journal) -> None:
+def delete_old_history(journal: RunState) -> None:
     """Delete the steps and outcomes of the previous generation, and the signals of its children, if they are left."""
     data = journal.data
     inherited = data.inherited(journal.record.generation - 1)
@@ -44,7 +45,7 @@ def delete_old_history(journal: Journal) -> None:
             _delete_in_pages(journal, prefix)
 
 
-def _delete_in_pages(journal: Journal, prefix: str) -> None:
+def _delete_in_pages(journal: RunState, prefix: str) -> None:
     page = min(PAGE, journal.connect().kv.backend.operations_max() - _OTHER_OPERATIONS)
 
     def delete(keys: list[str], transaction: Transaction) -> None:
@@ -56,7 +57,7 @@ def _delete_in_pages(journal: Journal, prefix: str) -> None:
             return
 
 
-def _maybe_commit(journal: Journal, fill: Callable[[Transaction], None]) -> bool:
+def _maybe_commit(journal: RunState, fill: Callable[[Transaction], None]) -> bool:
     """Commit deletions unless they are too many. A delayed copy of them fails, and so spares the new history."""
     transaction = journal.transaction()
     transaction.compare(journal.data.history, OLD_HISTORY)
@@ -67,7 +68,7 @@ def _maybe_commit(journal: Journal, fill: Callable[[Transaction], None]) -> bool
         return False
 
 
-def warn_of_unfinished_branches(journal: Journal) -> None:
+def warn_of_unfinished_branches(journal: RunState) -> None:
     """Warn if a restart cuts off a branch that does more than wait for a message."""
     timeline = journal.timeline
     if timeline is not None and timeline.is_in_body() and timeline.has_busy_branches():
@@ -81,7 +82,7 @@ def _warn_of_branches(function: str) -> None:
     )
 
 
-def warn_of_long_history(journal: Journal) -> None:
+def warn_of_long_history(journal: RunState) -> None:
     journal.warn_once(
         "long history",
         f"job {journal.id} has made {LONG_HISTORY:,} steps and waits, and each of its runs replays them all. If it is "

@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, ParamSpec, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Final, NoReturn, ParamSpec, TypeVar, Unpack, cast, overload
 
 from zcluster.base.types import SECOND
 from zcluster.errors import (
@@ -50,14 +50,13 @@ from zcluster.jobs.workflow import (
     waits,
 )
 from zcluster.jobs.workflow.aio import AwaitableWaits
+from zcluster.jobs.workflow.arrival import Arrival
 from zcluster.jobs.workflow.call_site import Use, use_of_result
-from zcluster.jobs.workflow.caught import CaughtFailures
-from zcluster.jobs.workflow.child_results import ChildName, FanOut, ResultCall
-from zcluster.jobs.workflow.deploys import Provenance
-from zcluster.jobs.workflow.fallbacks import Fallbacks
-from zcluster.jobs.workflow.journal import LOGGER, Journal, Suspend, enclosing_step
+from zcluster.jobs.workflow.child_results import ChildName, ResultCall
+from zcluster.jobs.workflow.journal import LOGGER, Suspend, enclosing_step
 from zcluster.jobs.workflow.progress import Progress
 from zcluster.jobs.workflow.receiving import ReceiveCall
+from zcluster.jobs.workflow.run_state import RunState
 from zcluster.jobs.workflow.step_names import StepNames
 from zcluster.jobs.workflow.step_retries import RetriedStep, StepOptions
 from zcluster.jobs.workflow.steps import Call, StepCall
@@ -66,7 +65,7 @@ from zcluster.jobs.workflow.unawaited import UnawaitedSteps
 from zcluster.jobs.workflow.uncommitted import UncommittedSteps
 
 if TYPE_CHECKING:
-    from zcluster.api import Client
+    from zcluster import Client
     from zcluster.client.kv.transaction import Transaction
     from zcluster.jobs.model.django_tasks import DjangoTask
 
@@ -108,7 +107,7 @@ class Run:
 
     _job_function: Callable[..., Any] | None = None
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, journal: RunState) -> None:
         self.id = journal.id
         self.queue = journal.keys.queue
         self.function = journal.record.function
@@ -159,7 +158,7 @@ class Run:
     @property
     def client(self) -> Client:
         """A client of the store that holds the job. The jobs of one process share it."""
-        return self._journal.connect()
+        return cast("Client", self._journal.connect())
 
     def __repr__(self) -> str:
         return f"<zcluster run of job {self.id!r}, attempt {self.attempt}>"
@@ -367,7 +366,7 @@ class Run:
     async def _receive_async(self, name: str, timeout: int | None) -> Any:
         return await self._await_arrival(self._begin_receive(name, keep=True), timeout)
 
-    async def _await_arrival(self, arrival: waits.Arrival, timeout: int | None) -> Any:
+    async def _await_arrival(self, arrival: Arrival, timeout: int | None) -> Any:
         from zcluster.jobs.workflow.branches import awaiting
 
         if timeline := awaiting.timeline_for_wait(self._journal, arrival.wait.step):
@@ -575,12 +574,7 @@ class Run:
         journal.check_going()
         with self._preparing:
             if journal.before_wait is None:
-                journal.load()
-                journal.fallbacks = Fallbacks(journal)
-                journal.caught = CaughtFailures(journal)
-                journal.fan_out = FanOut(journal)
-                journal.provenance = Provenance(journal)
-                journal.provenance.note_start()
+                journal.begin_workflow()
                 _ = self._names, self._progress, self._unawaited, self._compensations  # before threads can race
                 if self._job_function is not None:
                     parameters.keep(journal, signature_of(self._job_function))

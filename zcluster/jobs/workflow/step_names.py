@@ -9,8 +9,9 @@ from __future__ import annotations
 from zcluster.errors import Conflict, InvalidInput
 from zcluster.jobs.model.records import StepRecord
 from zcluster.jobs.options import checked_name
-from zcluster.jobs.workflow.journal import Journal, Unfit, enclosing_step
-from zcluster.jobs.workflow.steps import success_of
+from zcluster.jobs.workflow.journal import Unfit, enclosing_step
+from zcluster.jobs.workflow.run_state import RunState
+from zcluster.jobs.workflow.successes import success_of
 from zcluster.jobs.workflow.uncommitted import UncommittedSteps
 
 
@@ -30,7 +31,7 @@ class StepNames:
         latest_at: when the latest of its steps was stored; NEVER once it has come to one that no earlier run has.
     """
 
-    def __init__(self, journal: Journal, uncommitted: UncommittedSteps) -> None:
+    def __init__(self, journal: RunState, uncommitted: UncommittedSteps) -> None:
         self.used: set[str] = set()
         self.calls: dict[str, int] = {}
         self.received: dict[str, int] = {}

@@ -22,7 +22,6 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
-import msgspec
 from msgspec.structs import replace
 
 from zcluster.base import tracing
@@ -33,13 +32,14 @@ from zcluster.jobs.databases import driver_writes
 from zcluster.jobs.databases.watching import watch_writes
 from zcluster.jobs.databases.writes import Block
 from zcluster.jobs.model import records
-from zcluster.jobs.model.exceptions import describe
 from zcluster.jobs.model.transitions import Keys
 from zcluster.jobs.retries import Retry
 from zcluster.jobs.values import Signature
 from zcluster.jobs.workflow import threads
 from zcluster.jobs.workflow.caught import Scope, next_order
-from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Journal, Unfit, enclosing_step, setting, step_write
+from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, enclosing_step, reading, setting, step_write
+from zcluster.jobs.workflow.run_state import RunState
+from zcluster.jobs.workflow.successes import Success, success_of
 from zcluster.jobs.workflow.uncommitted import UncommittedSteps
 
 FAILURE_HEADER_BYTES: Final = records.STEP_HEADER_BYTES + len("failure")
@@ -51,25 +51,6 @@ enclosing_tries: Final[ContextVar[str]] = ContextVar("zcluster.jobs.tries", defa
 class Encoded(NamedTuple):
     value: bytes
     pickle: bytes = b""
-
-
-class Success(msgspec.Struct, frozen=True, array_like=True):
-    """Which call has stored the result of a step. This is a stored format. See `Call` for most fields.
-
-    Attributes:
-        cancelled_after: the seconds after which an earlier call was cancelled, if one was.
-    """
-
-    digest: bytes
-    epoch: str
-    tries: str
-    first: int
-    cancelled_after: float | None
-
-
-def success_of(journal: Journal, name: str) -> Success | None:
-    stored = journal.outcomes.get(f"call {name}")
-    return None if stored is None else msgspec.msgpack.decode(stored.value, type=Success)
 
 
 def encode_result(name: str, signature: Signature, result: object) -> Encoded:
@@ -87,18 +68,6 @@ def encode_result(name: str, signature: Signature, result: object) -> Encoded:
     except Exception:
         raise WrongType(f"{what} would come back different: {change}") from None
     return Encoded(value, pickle)
-
-
-@contextmanager
-def reading(journal: Journal, what: str) -> Iterator[None]:
-    """Decline or halt the job if the block cannot decode a stored value. The workflow must not see a failed step."""
-    try:
-        yield
-    except Exception as error:
-        journal.decline_if_allowed(f"{what} cannot be read: {describe(error).error}")
-        unfit = WrongType(f"the code no longer fits {what}: {error}. Mend the code, deploy it, and retry the job")
-        unfit.__cause__ = error
-        journal.halt(unfit, Unfit)
 
 
 @cache
@@ -134,7 +103,7 @@ class Call:
         is_clean_up: it is made while an interruption, such as a cancellation, passes through the workflow.
     """
 
-    journal: Journal
+    journal: RunState
     name: str
     number: int
     used_names: set[str]

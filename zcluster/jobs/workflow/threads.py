@@ -76,7 +76,7 @@ from zcluster.transport import liveness
 if TYPE_CHECKING:
     from concurrent.futures import Executor, Future
 
-    from zcluster.api import Client
+    from zcluster.client.interface import StoreClient
 
 PATIENCE_S: Final = 30.0
 POLL_S: Final = 0.05
@@ -317,7 +317,7 @@ class _QueueNote(_Note):
 class KeyNotes:
     """Reads the notes of a queue's keys. One listing serves all runs that were claimed before it began."""
 
-    def __init__(self, keys: records.QueueKeys, connect: Callable[[], Client]) -> None:
+    def __init__(self, keys: records.QueueKeys, connect: Callable[[], StoreClient]) -> None:
         self._keys = keys
         self._connect = connect
         self._reading = threading.Lock()

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 
 from zcluster.errors import InvalidInput
 from zcluster.jobs.workflow.call_site import Use
-from zcluster.jobs.workflow.journal import LOGGER, Journal
+from zcluster.jobs.workflow.journal import LOGGER
+from zcluster.jobs.workflow.run_state import RunState
 
 Step = Coroutine[Any, Any, Any]
 
@@ -29,7 +30,7 @@ class _Discarded(NamedTuple):
 class UnawaitedSteps:
     """The coroutines that a run has handed out, until they begin."""
 
-    def __init__(self, journal: Journal) -> None:
+    def __init__(self, journal: RunState) -> None:
         self._journal = journal
         self._discarded: dict[object, _Discarded] = {}
         self._kept: dict[object, tuple[str, Step]] = {}

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from datetime import datetime, timedelta
-from typing import Any, Protocol
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -15,38 +14,9 @@ from zcluster.jobs.model.records import Wait
 from zcluster.jobs.options import Duration, checked_duration, checked_time
 from zcluster.jobs.values import NONE
 from zcluster.jobs.workflow import deadlines
-from zcluster.jobs.workflow.journal import LOGGER, Journal, Unfit, enclosing_step
-
-
-class Arrival(Protocol):
-    """One call that waits for something from outside: a message, or the end of a child.
-
-    Attributes:
-        name: the same for all calls that wait for the same thing.
-        event_name: identifies the call in each run.
-        poll_interval: if no signal will come, the nanoseconds after which to look again.
-    """
-
-    name: str
-    event_name: str
-    wait: Wait
-    poll_interval: int
-
-    def ended_at(self) -> int | None:
-        """Return the time at which this call has ended in an earlier run, if it has."""
-
-    def prepare(self) -> None:
-        """Complete `wait` and `poll_interval`."""
-
-    def arrived_at(self) -> int | None:
-        """Look in the store, and return the time of the arrival, if there is one. This takes nothing."""
-
-    def take(self, wait: Callable[[], None]) -> Any:
-        """Store the call's outcome unless an earlier run has, and return or raise it.
-
-        Args:
-            wait: is called if nothing has arrived. It ends the run, or returns if the timeout is over.
-        """
+from zcluster.jobs.workflow.arrival import Arrival
+from zcluster.jobs.workflow.journal import LOGGER, Unfit, enclosing_step
+from zcluster.jobs.workflow.run_state import RunState
 
 
 def remaining(what: str, value: Duration | datetime) -> int:
@@ -61,7 +31,7 @@ def remaining_timeout(timeout: Duration | datetime | None) -> int | None:
     return None if timeout is None else remaining("timeout", timeout)
 
 
-def sleep(journal: Journal, name: str, duration: int) -> None:
+def sleep(journal: RunState, name: str, duration: int) -> None:
     """End the run until a sleep is over, and then store its step."""
     _reach(journal, Wait(name))
     if name not in journal.steps:
@@ -69,7 +39,7 @@ def sleep(journal: Journal, name: str, duration: int) -> None:
         journal.commit(journal.step_write(name, "sleep", NONE))
 
 
-def take(journal: Journal, arrival: Arrival, timeout: int | None, *, is_awaited: bool = False) -> Any:
+def take(journal: RunState, arrival: Arrival, timeout: int | None, *, is_awaited: bool = False) -> Any:
     """Return the outcome of an arrival, or end the run to wait for it.
 
     Args:
@@ -88,7 +58,7 @@ def take(journal: Journal, arrival: Arrival, timeout: int | None, *, is_awaited:
     return arrival.take(wait)
 
 
-def _halt_under_timeout(journal: Journal, wait: Wait) -> None:
+def _halt_under_timeout(journal: RunState, wait: Wait) -> None:
     """Fail a job that is about to wait without a limit, although it has set one. Its compensations are kept."""
     timeline = journal.timeline
     if timeline is None or journal.provenance.is_early or not timeline.is_under_timeout():
@@ -101,7 +71,7 @@ def _halt_under_timeout(journal: Journal, wait: Wait) -> None:
     journal.halt(InvalidInput(message), Unfit)
 
 
-def _reach(journal: Journal, wait: Wait) -> None:
+def _reach(journal: RunState, wait: Wait) -> None:
     """Note that the run has come to a wait, whether or not it is over."""
     place = deadlines.place_of(wait)
     journal.places.add(place)
@@ -110,7 +80,7 @@ def _reach(journal: Journal, wait: Wait) -> None:
         journal.timeline.reach_blocking_wait(place)
 
 
-def _wait(journal: Journal, wait: Wait, duration: int | None, interval: int = 0) -> None:
+def _wait(journal: RunState, wait: Wait, duration: int | None, interval: int = 0) -> None:
     """End the run in order to wait, unless the time of this wait is over. See `deadlines.remaining_wait`."""
     left = deadlines.remaining_wait(journal, wait, duration, interval)
     if left is None:

@@ -25,7 +25,7 @@ from zcluster.streams.groups.member import Member
 from zcluster.streams.groups.replay import Replayed
 
 if TYPE_CHECKING:
-    from zcluster.api import Client
+    from zcluster import Client
     from zcluster.client.kv.blocking import KV
 
 T = TypeVar("T")

@@ -22,6 +22,7 @@ from zcluster.jobs.model.records import Wait
 from zcluster.jobs.model.request import CLOCK
 from zcluster.jobs.values import NONE, decode_plain
 from zcluster.jobs.workflow import deadlines, waits
+from zcluster.jobs.workflow.arrival import Arrival
 from zcluster.jobs.workflow.branches.events import Event, Gate, State
 from zcluster.jobs.workflow.branches.shielding import CoroutineProxy, ShieldedStep
 from zcluster.jobs.workflow.branches.timeline import Timeline
@@ -29,7 +30,8 @@ from zcluster.jobs.workflow.branches.timers import DELAY_MAX_S, TOGETHER_S, loop
 from zcluster.jobs.workflow.branches.turns import FAILURE_PATIENCE_S, refuse_uncancelled
 from zcluster.jobs.workflow.call_site import Use
 from zcluster.jobs.workflow.deadlines import Span
-from zcluster.jobs.workflow.journal import LOGGER, Journal, Suspend, enclosing_step
+from zcluster.jobs.workflow.journal import LOGGER, Suspend, enclosing_step
+from zcluster.jobs.workflow.run_state import RunState
 from zcluster.jobs.workflow.steps import StepCall
 from zcluster.tasks import interrupt
 
@@ -68,7 +70,7 @@ def _repeat_folded_failure(call: StepCall, is_retried: Callable[[Exception], boo
             raise
 
 
-def _has_timed_out(journal: Journal) -> bool:
+def _has_timed_out(journal: RunState) -> bool:
     """Return whether a cancellation is due to a timeout. Without a history, each counts that follows no failure."""
     if journal.timeline is None:
         return not (enclosing_step.get() or interrupt.requested or journal.fallbacks.failures)
@@ -392,7 +394,7 @@ class Sleep(CoroutineProxy):
 
 
 # -- messages and children --------------------------------------------------------------------------------------------
-def timeline_for_wait(journal: Journal, name: str) -> Timeline | None:
+def timeline_for_wait(journal: RunState, name: str) -> Timeline | None:
     """Return the timeline on which a wait of `run.aio` is an event, or None if the wait has to block."""
     if journal.timeline is not None:
         return journal.timeline if journal.timeline.is_in_body() else None
@@ -405,7 +407,7 @@ def timeline_for_wait(journal: Journal, name: str) -> Timeline | None:
     return None
 
 
-async def arrival(timeline: Timeline, awaited: waits.Arrival, timeout: int | None) -> Any:
+async def arrival(timeline: Timeline, awaited: Arrival, timeout: int | None) -> Any:
     """Wait in the body for a message or a child, and return the outcome."""
     journal, name = timeline.journal, awaited.event_name
     is_alone = timeline.is_alone() and name not in timeline.history.begun
@@ -436,7 +438,7 @@ async def arrival(timeline: Timeline, awaited: waits.Arrival, timeout: int | Non
     return awaited.take(lambda: None if timeout is not None else journal.suspend(awaited.wait))
 
 
-def _listen(timeline: Timeline, event: Event, awaited: waits.Arrival, timeout: int | None, *, is_muted: bool) -> None:
+def _listen(timeline: Timeline, event: Event, awaited: Arrival, timeout: int | None, *, is_muted: bool) -> None:
     awaited.prepare()
     event.wait = awaited.wait
     if timeout is not None:

@@ -24,8 +24,8 @@ from zcluster.jobs.workflow.branches.events import Event
 if TYPE_CHECKING:
     import asyncio
 
-    from zcluster.jobs.workflow.journal import Journal
-    from zcluster.jobs.workflow.waits import Arrival
+    from zcluster.jobs.workflow.arrival import Arrival
+    from zcluster.jobs.workflow.run_state import RunState
 
 POLL_MIN_S: Final = 0.05
 POLL_MAX_S: Final = 1.0
@@ -43,7 +43,7 @@ class Listeners:
         look_at: when to look at the job's signals again, on the loop's clock.
     """
 
-    def __init__(self, journal: Journal, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, journal: RunState, loop: asyncio.AbstractEventLoop) -> None:
         self.look_at = math.inf
         self._journal = journal
         self._loop = loop

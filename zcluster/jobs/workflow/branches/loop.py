@@ -14,7 +14,8 @@ from zcluster.jobs.workflow.branches import awaiting
 from zcluster.jobs.workflow.branches.timeline import Timeline
 from zcluster.jobs.workflow.branches.timers import package_of
 from zcluster.jobs.workflow.branches.turns import Turns
-from zcluster.jobs.workflow.journal import Journal, enclosing_step
+from zcluster.jobs.workflow.journal import enclosing_step
+from zcluster.jobs.workflow.run_state import RunState
 
 if TYPE_CHECKING:
     _Loop = asyncio.SelectorEventLoop
@@ -135,7 +136,7 @@ def new_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-async def run_body(journal: Journal, call: Callable[[], Any]) -> Any:
+async def run_body(journal: RunState, call: Callable[[], Any]) -> Any:
     """Await a job's function in the current task, with a timeline. If the run ends to wait, raise its ending."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     if not isinstance(loop, JobLoop) or task is None:

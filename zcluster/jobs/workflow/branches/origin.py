@@ -14,12 +14,12 @@ from typing import Final
 
 from zcluster.jobs.values import NONE
 from zcluster.jobs.workflow import parameters
-from zcluster.jobs.workflow.journal import Journal
+from zcluster.jobs.workflow.run_state import RunState
 
 MARK: Final = "untimed waits"
 
 
-def has_untimed_waits(journal: Journal, has_timers: bool) -> bool:
+def has_untimed_waits(journal: RunState, has_timers: bool) -> bool:
     """Return whether no timer may count during any wait of this workflow.
 
     Args:
@@ -37,7 +37,7 @@ def has_untimed_waits(journal: Journal, has_timers: bool) -> bool:
     return True
 
 
-def _is_in_early_first_wait(journal: Journal, has_timers: bool) -> bool:
+def _is_in_early_first_wait(journal: RunState, has_timers: bool) -> bool:
     """Return whether the job's first wait lacks something that each later release would have stored."""
     record = journal.record
     if record.wait is None or record.due_set or record.parameters or journal.steps:

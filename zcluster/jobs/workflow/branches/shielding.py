@@ -15,7 +15,8 @@ from functools import partial
 from typing import Any
 
 from zcluster.jobs.workflow.branches.events import Gate
-from zcluster.jobs.workflow.journal import Journal, enclosing_step
+from zcluster.jobs.workflow.journal import enclosing_step
+from zcluster.jobs.workflow.run_state import RunState
 from zcluster.tasks import interrupt
 
 
@@ -47,7 +48,7 @@ class CoroutineProxy(Coroutine[Any, Any, Any]):
 class ShieldedStep(CoroutineProxy):
     """The call of a step's function."""
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], journal: Journal, task: asyncio.Task[Any]) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], journal: RunState, task: asyncio.Task[Any]) -> None:
         super().__init__(coroutine)
         self._journal = journal
         self._task = weakref.proxy(task)  # a failed task's traceback leads here, and that cycle would keep its frames

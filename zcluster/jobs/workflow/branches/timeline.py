@@ -23,7 +23,8 @@ from zcluster.jobs.workflow.branches.listening import Listeners
 from zcluster.jobs.workflow.branches.pauses import Pauses
 from zcluster.jobs.workflow.branches.timers import Timer, Timers
 from zcluster.jobs.workflow.deadlines import Span, is_awaited, place_of
-from zcluster.jobs.workflow.journal import Journal, enclosing_step
+from zcluster.jobs.workflow.journal import enclosing_step
+from zcluster.jobs.workflow.run_state import RunState
 
 if TYPE_CHECKING:
     from zcluster.jobs.workflow.branches.turns import Turns
@@ -72,7 +73,7 @@ class Timeline:
     _was_alone = True
     active_at = 0.0
 
-    def __init__(self, journal: Journal, main: asyncio.Task[Any], make_turns: Callable[[Timeline], Turns]) -> None:
+    def __init__(self, journal: RunState, main: asyncio.Task[Any], make_turns: Callable[[Timeline], Turns]) -> None:
         self.journal = journal
         self.main = main
         self.loop = main.get_loop()

@@ -27,8 +27,9 @@ from zcluster.jobs.model.schedule import NEVER
 from zcluster.jobs.workflow.branches.events import Event, State
 from zcluster.jobs.workflow.branches.history import Entry
 from zcluster.jobs.workflow.branches.timers import Timer
-from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Halt, Journal, Unfit
-from zcluster.jobs.workflow.steps import success_of
+from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, Halt, Unfit
+from zcluster.jobs.workflow.run_state import RunState
+from zcluster.jobs.workflow.successes import success_of
 
 if TYPE_CHECKING:
     from zcluster.jobs.workflow.branches.timeline import Timeline
@@ -45,7 +46,7 @@ FAILURE_PATIENCE_S: Final = 10.0
 """How long a function that has raised waits for the steps of its other branches, which a retry would repeat."""
 
 
-def refuse_uncancelled(journal: Journal, event_name: str) -> NoReturn:
+def refuse_uncancelled(journal: RunState, event_name: str) -> NoReturn:
     """Fail the job for a step that an earlier run has cancelled, and this one does not."""
     journal.fallbacks.forget(event_name)
     step = event_name.split(" ", 2)[2]
