@@ -1,6 +1,6 @@
 """A checkout is set up once, and again after a change or an interruption. `bin/zcluster` forwards its arguments.
 
-Nothing is downloaded: pip, uv and venv are replaced, in the tests of bin/zcluster the whole set-up.
+Nothing is downloaded: pip and venv are replaced, in the tests of bin/zcluster the whole set-up.
 """
 
 from __future__ import annotations
@@ -37,41 +37,25 @@ class Setup:
         self.pyproject.write_text("one")
         (root / "constraints.txt").write_text("one")
         self.stamp = root / ".venv" / ".zcluster-setup"
-        self.unfinished = root / ".venv" / ".zcluster-unfinished"
         self.steps: list[str] = []
-        self.said: list[str] = []
         self.fails: BaseException | None = None
-        self.uv_works = self.has_wheels = True
         self.real_run = self.module.run
-        changes = {"ROOT": str(root), "VENV": str(root / ".venv"), "PYTHON": str(root / ".venv/bin/python")}
-        changes |= {"STAMP": str(self.stamp), "UNFINISHED": str(self.unfinished)}
-        self.module.__dict__.update(changes, run=self.run, say=self.said.append)
+        places = {"ROOT": root, "VENV": root / ".venv", "PYTHON": root / ".venv/bin/python", "STAMP": self.stamp}
+        self.module.__dict__.update(places, run=self.run)
 
-    def run(self, command: list[str], lock: int) -> None:
-        assert self.unfinished.exists()
-        assert not self.stamp.exists()
+    def run(self, step: str, command: list[str], advice: str, lock: int) -> None:
         if "venv" in command:
+            assert "--clear" in command
             self.steps.append("venv")
-            (self.root / ".venv" / "bin").mkdir()
+            shutil.rmtree(self.root / ".venv", ignore_errors=True)
+            (self.root / ".venv" / "bin").mkdir(parents=True)
             (self.root / ".venv" / "bin" / "python").symlink_to(sys.executable)
-            return
-        if "compileall" in command or command[-1] == "uv":
-            return
-        if command[-1].endswith("[search-example]"):
-            if not self.has_wheels:
-                raise self.module.SetupFailed("no wheel")
-            return
-        if "uninstall" in command:
-            self.steps.append(f"remove {command[-1]}")
-            return
-        installer = command[command.index("-m") + 1]
-        extra = command[-1].removeprefix(str(self.root))
-        assert ("constraints.txt" in command) == bool(extra)
-        self.steps.append(f"{installer} {extra}".strip())
-        if installer == "uv" and not self.uv_works:
-            raise self.module.SetupFailed("no index")
-        if self.fails is not None:
-            raise self.fails
+        elif "pip" in command:
+            extra = command[command.index("--editable") + 1].removeprefix(".")
+            assert ("--constraint=constraints.txt" in command) == bool(extra)
+            self.steps.append(f"pip {extra}".strip())
+            if self.fails is not None:
+                raise self.fails
 
     def __call__(self, *arguments: str) -> tuple[int, list[str]]:
         """Run the set-up, and return its exit code and the steps that it took."""
@@ -87,18 +71,15 @@ def setup(tmp_path: Path) -> Setup:
 def test_a_fresh_checkout_is_set_up_once(setup: Setup, capsys: pytest.CaptureFixture[str]) -> None:
     assert setup() == (0, ["venv", "pip"])
     assert capsys.readouterr().out == f"{setup.root}/.venv/bin/python\n"
-    assert setup.said[0] == "first use: setting up"
     digest = hashlib.sha256(b"one").hexdigest()
-    assert setup.stamp.read_text() == f"{digest} {setup.root}\nuser\n"
-    assert not setup.unfinished.exists()
+    assert setup.stamp.read_text() == f"{digest} {setup.root}\nuser\n\n"
     assert setup() == (0, [])
 
 
 def test_a_changed_pyproject_is_installed_anew_into_what_is_there(setup: Setup) -> None:
     setup("--dev")
     setup.pyproject.write_text("two")
-    assert setup() == (0, ["uv [dev]"])
-    assert setup.said[-3] == "pyproject.toml has changed"
+    assert setup() == (0, ["pip [dev]"])
     assert setup() == (0, [])
 
 
@@ -110,22 +91,9 @@ def test_changed_constraints_are_installed_for_the_tests_only(setup: Setup) -> N
     assert setup("--test") == (0, [])
 
 
-def test_the_distribution_of_the_old_name_goes_before_the_new_one_comes(setup: Setup) -> None:
-    setup("--dev")
-    setup.pyproject.write_text("two")
-    (setup.root / "zcluster.egg-info").mkdir()
-    packages = setup.root / ".venv" / "lib" / "python3.14" / "site-packages"
-    (packages / "zcluster_local-0.1.0.dist-info").mkdir(parents=True)
-    assert setup() == (0, ["uv [dev]"])
-    assert not (setup.root / "zcluster.egg-info").exists()
-    setup.pyproject.write_text("three")
-    (packages / "zcluster-0.1.0.dist-info").mkdir()
-    assert setup() == (0, ["remove zcluster", "uv [dev]"])
-
-
 def test_the_tools_of_developers_come_on_top_and_stay(setup: Setup) -> None:
     assert setup() == (0, ["venv", "pip"])
-    assert setup("--dev") == (0, ["uv [dev]"])
+    assert setup("--dev") == (0, ["pip [dev]"])
     assert setup() == (0, [])
     assert setup("--dev") == (0, [])
 
@@ -134,54 +102,29 @@ def test_the_quick_run_gets_only_its_own_packages_and_keeps_those_of_developers(
     assert setup() == (0, ["venv", "pip"])
     assert setup("--test") == (0, ["pip [test]"])
     assert setup("--test") == setup() == (0, [])
-    assert setup("--dev") == (0, ["uv [dev]"])
+    assert setup("--dev") == (0, ["pip [dev]"])
     assert setup("--test") == (0, [])
     setup.pyproject.write_text("two")
-    assert setup("--test") == (0, ["uv [dev]"])
-
-
-def test_the_set_up_succeeds_without_wheels_for_the_search_example(setup: Setup) -> None:
-    setup.has_wheels = False
-    assert setup("--dev") == (0, ["venv", "uv [dev]"])
-    assert any("examples/search cannot be installed" in line for line in setup.said)
-    assert setup("--dev") == (0, [])
-
-
-def test_pip_installs_the_tools_when_uv_cannot(setup: Setup) -> None:
-    setup.uv_works = False
-    assert setup("--dev") == (0, ["venv", "uv [dev]", "pip [dev]"])
+    assert setup("--test") == (0, ["pip [dev]"])
 
 
 def test_a_set_up_that_was_cut_short_is_done_anew(setup: Setup) -> None:
     setup.fails = KeyboardInterrupt()
     assert setup() == (130, ["venv", "pip"])
-    assert setup.unfinished.exists()
     (setup.root / ".venv" / "half-written").touch()
     setup.fails = None
     assert setup() == (0, ["venv", "pip"])
     assert not (setup.root / ".venv" / "half-written").exists()
 
 
-def test_a_repeated_set_up_that_was_cut_short_is_done_anew(setup: Setup) -> None:
+def test_a_failed_update_keeps_the_environment_and_is_tried_again(setup: Setup) -> None:
     setup()
     setup.pyproject.write_text("two")
-    setup.fails = KeyboardInterrupt()
-    assert setup() == (130, ["pip"])
+    setup.fails = SystemExit("no network")
+    with pytest.raises(SystemExit):
+        setup()
     setup.fails = None
-    assert setup() == (0, ["venv", "pip"])
-
-
-def test_a_failing_pip_is_one_message_and_tried_again(setup: Setup) -> None:
-    setup.fails = setup.module.SetupFailed("no network")
-    assert setup()[0] == 1
-    assert setup.said[-1] == "no network"
-    setup.fails = None
-    assert setup() == (0, ["venv", "pip"])
-    setup.pyproject.write_text("two")
-    setup.fails = setup.module.SetupFailed("no network")
-    assert setup() == (1, ["pip"])
-    setup.fails = None
-    assert setup() == (0, ["pip"])  # pip had rolled back: the environment was kept
+    assert setup() == (0, ["pip"])
 
 
 def test_a_moved_checkout_is_set_up_anew(setup: Setup) -> None:
@@ -199,22 +142,13 @@ def test_an_environment_whose_python_is_gone_is_made_anew(setup: Setup) -> None:
     assert setup() == (0, ["venv", "pip"])
 
 
-def test_a_missing_venv_module_is_one_line_that_says_what_to_install(
-    setup: Setup, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setitem(sys.modules, "ensurepip", None)
-    assert setup() == (1, [])
-    assert len(setup.said) == 1
-    assert "sudo apt install python3-venv" in setup.said[0]
-
-
 def test_a_python_that_is_too_old_is_one_line_or_gives_way_to_a_newer_one(
     setup: Setup, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setattr(setup.module, "MINIMUM", (99, 0))
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert setup() == (1, [])
-    assert "Python 99.0 or newer is needed" in setup.said[0]
+    with pytest.raises(SystemExit, match=r"Python 99\.0 or newer is needed"):
+        setup()
 
     class Replaced(Exception):
         pass
@@ -230,18 +164,13 @@ def test_a_python_that_is_too_old_is_one_line_or_gives_way_to_a_newer_one(
 
 def test_two_at_once_take_turns(setup: Setup) -> None:
     waiting = threading.Event()
-
-    def say(text: str) -> None:
-        setup.said.append(text)
-        waiting.set()
-
-    setup.module.say = say
+    setup.module.print = lambda text, **options: waiting.set() if "waiting for another" in str(text) else None
     lock = os.open(setup.root, os.O_RDONLY)
     fcntl.flock(lock, fcntl.LOCK_EX)
     other = threading.Thread(target=setup)
     other.start()
     assert waiting.wait(10)
-    assert setup.said == ["another set-up of this checkout is at work; waiting for it"]
+    assert setup.steps == []
     os.close(lock)
     other.join(10)
     assert setup.steps == ["venv", "pip"]
@@ -257,14 +186,18 @@ def test_zcluster_stays_importable_while_a_second_caller_reinstalls_it(setup: Se
     assert [path.read_text() for path in packages.glob("*.pth")] == [f"{setup.root}\n"]
 
 
-def test_the_output_of_a_failing_step_is_in_the_message(setup: Setup, tmp_path: Path) -> None:
-    code = "import sys; sys.stderr.write('ERROR: no luck'); sys.exit(3)"
+def test_a_failing_step_shows_its_output_and_says_what_to_do(
+    setup: Setup, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     lock = os.open(tmp_path, os.O_RDONLY)
     try:
-        with pytest.raises(setup.module.SetupFailed, match=r"status 3.*\n  ERROR: no luck"):
-            setup.real_run([sys.executable, "-c", code], lock)
+        with pytest.raises(SystemExit, match="zcluster: trying has failed; wait, and call this again"):
+            setup.real_run("trying", [sys.executable, "-c", "print('no luck'); exit(3)"], "wait", lock)
     finally:
         os.close(lock)
+    output = capfd.readouterr()
+    assert output.out == ""  # callers read the path of Python there
+    assert "no luck" in output.err
 
 
 def test_wrong_arguments_are_2(setup: Setup) -> None:
