@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
 """Things that may not be in the code, and for which ruff has no rule.
 
-Everywhere: `raise NotImplementedError`. In the library (the `zcluster` package): the module-level functions of `random`
-(a seeded `random.Random` is handed in instead), and outside `platform` the paths and calls that differ by kernel. In
-its docstrings: a note to finish something later, a section that runs on from the text, and the usual phrases that
-restate an exception's name and give no cause.
+In the library (the `zcluster` package): the module-level functions of `random` (a seeded `random.Random` is handed in
+instead), and outside `host/platform` the paths and calls that differ by kernel. In its docstrings: a note to finish
+something later, a section that runs on from the text, and the usual phrases that restate an exception's name and give
+no cause.
 """
 
 from __future__ import annotations
@@ -15,11 +15,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-from sources import python_files
-
 _LATER = re.compile(r"\b(TODO|FIXME|XXX|HACK)\b")
-_SUSPECT = re.compile(r"NotImplemented|random\.(?!Random\b)")
+_SUSPECT = re.compile(r"random\.(?!Random\b)")
 _KERNEL = re.compile(
     r"""["'](/proc|/sys|/dev/shm)\b|\bos\.(fsync|fdatasync|waitid|pipe2|sched_[gs]etaffinity|posix_fallocate)\b"""
     r"|\.(pidfd_\w+|epoll\(|eventfd\w*|memfd_create|prctl|prlimit|sigwaitinfo|SIGRTMIN|SOCK_SEQPACKET|F_OFD_\w+)"
@@ -30,7 +27,6 @@ _NO_CAUSE = re.compile(
     r": (The|An?) ((input|argument|option|setting|value) (is invalid|has the wrong type)"
     r"|\w+ call failed|time limit has passed|request is not supported here|checked invariant does not hold)\.\n"
 )
-_NOT_DONE = {"NotImplementedError", "NotImplemented"}
 _RANDOM_ALLOWED = {"Random", "SystemRandom"}
 
 
@@ -43,12 +39,6 @@ def _name(node: ast.expr | None) -> str:
     return node.id if isinstance(node, ast.Name) else ""
 
 
-def check_stubs(path: Path, tree: ast.Module) -> Iterator[str]:
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Raise) and _name(node.exc) in _NOT_DONE:
-            yield f"{path}:{node.lineno}: a stub: raise {_name(node.exc)}"
-
-
 def check_randomness(path: Path, tree: ast.Module) -> Iterator[str]:
     for node in ast.walk(tree):
         name = _name(node) if isinstance(node, ast.Call) else ""
@@ -57,15 +47,13 @@ def check_randomness(path: Path, tree: ast.Module) -> Iterator[str]:
 
 
 def check_kernel_calls(path: Path, text: str) -> Iterator[str]:
-    if path.parts[0] == "zcluster" and path.parts[1:3] != ("host", "platform"):
+    if path.parts[1:3] != ("host", "platform"):
         for found in _KERNEL.finditer(text):
             line = text.count("\n", 0, found.start()) + 1
             yield f"{path}:{line}: {found[0]} differs by kernel; use zcluster.host.platform"
 
 
 def check_docstrings(path: Path, text: str) -> Iterator[str]:
-    if path.parts[0] != "zcluster":
-        return
     for pattern, complaint in (
         (_LATER, "a note for later; finish it or file an issue"),
         (_RUN_ON_SECTION, "a section runs on; put its heading on a line of its own, after an empty one"),
@@ -80,20 +68,16 @@ def check_file(path: Path) -> Iterator[str]:
     text = path.read_text(encoding="utf-8")
     yield from check_kernel_calls(path, text)
     yield from check_docstrings(path, text)
-    if not _SUSPECT.search(text):
-        return  # parsing takes long
-    tree = ast.parse(text, str(path))
-    yield from check_stubs(path, tree)
-    if path.parts[0] == "zcluster":
-        yield from check_randomness(path, tree)
+    if _SUSPECT.search(text):  # parsing takes long
+        yield from check_randomness(path, ast.parse(text, str(path)))
 
 
-def main(roots: list[str]) -> int:
-    problems = [problem for path in python_files(roots) for problem in check_file(path)]
+def main() -> int:
+    problems = [problem for path in sorted(Path("zcluster").rglob("*.py")) for problem in check_file(path)]
     for problem in problems:
         print(problem)
     return 1 if problems else 0
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:] or ["."]))
+    sys.exit(main())

@@ -53,11 +53,8 @@ def summary(path: str) -> str:
 
 
 def part_table() -> str:
-    rows = [
-        (part, link(file.rpartition("/")[0] + "/"), link(file), summary(file))
-        for part, file in ARCHITECTURE["first_files"].items()
-    ]
-    return table(("part", "folder", "read first", "which is"), rows)
+    rows = [(part, link(file), summary(file)) for part, file in ARCHITECTURE["first_files"].items()]
+    return table(("part", "read first", "which is"), rows)
 
 
 def package_tables() -> str:

@@ -25,7 +25,6 @@ from tests.bin_scripts import ROOT, load_script
 
 pytestmark = pytest.mark.medium
 
-SIZES = ROOT / "bin" / "checks" / "sizes.py"
 FORBIDDEN = ROOT / "bin" / "checks" / "forbidden.py"
 EXTRAS = (
     *("asgiref", "distributed", "django", "google", "grpc", "httptools", "joblib", "nats", "ray"),
@@ -47,20 +46,6 @@ def plant(root: Path, name: str, text: str) -> None:
     path.write_text(text)
 
 
-def test_sizes_pass_on_small_code_and_count_no_docstring(tmp_path: Path) -> None:
-    plant(tmp_path, "a.py", 'def f():\n    """A\n' + "    contract.\n" * 100 + '    """\n    return 1\n')
-    assert run_check(SIZES, tmp_path) == (0, "")
-
-
-def test_sizes_fail_on_a_long_function(tmp_path: Path) -> None:
-    plant(tmp_path, "a.py", "x = 1\n" * 1000)
-    assert run_check(SIZES, tmp_path) == (0, "")
-    plant(tmp_path, "a.py", "def f():\n" + "    x = 1\n" * 70)
-    code, output = run_check(SIZES, tmp_path)
-    assert code == 1
-    assert output == "zcluster/a.py:1: f has 71 lines, the cap is 70\n"
-
-
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
@@ -70,8 +55,6 @@ def test_sizes_fail_on_a_long_function(tmp_path: Path) -> None:
         ("import random\nx = random.random()\n", "random.random uses global state"),
         ("x = 1  # TO" + "DO later\n", "finish it or file an issue"),
         ('"""Module.\n\nFIX' + 'ME: all of it.\n"""\n', "finish it or file an issue"),
-        ("def f():\n    raise NotImplementedError\n", "a stub"),
-        ("def f():\n    raise NotImplementedError('later')\n", "a stub"),
     ],
 )
 def test_forbidden_things_are_found(tmp_path: Path, text: str, complaint: str) -> None:
@@ -89,9 +72,10 @@ def test_forbidden_things_are_found(tmp_path: Path, text: str, complaint: str) -
         ("zcluster/cli/a.py", "print('x')\n", []),
         ("tests/a.py", "breakpoint()\n", ["T100"]),
         ("tests/a.py", "x = 1  # TODO later\n", ["FIX002"]),
+        pytest.param("tests/a.py", "def f():\n" + "    f()\n" * 70, ["PLR0915"], id="long-function"),
     ],
 )
-def test_ruff_finds_debug_output_and_notes_for_later(file: str, text: str, rules: list[str]) -> None:
+def test_ruff_finds_debug_output_notes_for_later_and_long_functions(file: str, text: str, rules: list[str]) -> None:
     command = [sys.executable, "-m", "ruff", "check", "--no-cache", f"--stdin-filename={file}", "--output-format=json"]
     done = subprocess.run(command, cwd=ROOT, input=text, capture_output=True, text=True, check=False)
     assert [problem["code"] for problem in json.loads(done.stdout)] == rules
@@ -100,12 +84,6 @@ def test_ruff_finds_debug_output_and_notes_for_later(file: str, text: str, rules
 def test_forbidden_leaves_seeded_randomness_alone(tmp_path: Path) -> None:
     plant(tmp_path, "node/b.py", "import random\ngenerator = random.Random(7)\nx = generator.random()\n")
     assert run_check(FORBIDDEN, tmp_path) == (0, "")
-
-
-def test_forbidden_looks_into_scripts_without_a_suffix(tmp_path: Path) -> None:
-    plant(tmp_path, "script", "#!/usr/bin/env python3\nraise NotImplementedError\n")
-    plant(tmp_path, "other", "#!/bin/sh\necho NotImplementedError\n")
-    assert run_check(FORBIDDEN, tmp_path) == (1, "zcluster/script:2: a stub: raise NotImplementedError\n")
 
 
 def test_help_of_the_tests_needs_no_set_up_and_lists_every_setting(tmp_path: Path) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from typing import Final
-from unicodedata import category, east_asian_width
 
 from zcluster.base.text.escaping import escape
 
@@ -13,14 +12,16 @@ _UNITS: Final = (("d", 86_400), ("h", 3600), ("m", 60))
 
 
 def width(text: str) -> int:
-    """Return the number of terminal columns that the text takes."""
-    columns = 0
-    for character in text:
-        if category(character) in ("Mn", "Me", "Cf"):  # combining marks and format characters take no room
-            continue
-        is_wide = east_asian_width(character) in "WF"
-        columns += 2 if is_wide else 1
-    return columns
+    """Return the number of terminal columns that the text takes.
+
+    >>> width("node"), width("日本"), width("\N{MAN}\N{ZWJ}\N{WOMAN}\N{ZWJ}\N{GIRL}")
+    (4, 4, 2)
+    """
+    if text.isascii():
+        return len(text)
+    from rich.cells import cell_len  # slow to import
+
+    return cell_len(text)
 
 
 def plain_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
