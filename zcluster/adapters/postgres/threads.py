@@ -81,12 +81,13 @@ class ConnectionThread:
 
     # -- the loop -----------------------------------------------------------------------------------------------------
     def _run(self) -> None:
+        """Serve the requests, and tidy up a while after a write: the database has no process of zcluster to do that."""
         while not self._is_stopped:
             self._receive()
             requests = self._take()
             if requests and not self._attempt(requests):
-                self._waiting.extendleft(reversed(requests))
-            del requests
+                self._waiting.extendleft(reversed(requests))  # at the front, so that the order of the calls holds
+            del requests  # an idle thread must not keep their values alive
             if self.session.has_written and self._tidy_at is None:
                 is_first = self._writer.serial == 1  # a short program does its share at once
                 self._tidy_at = monotonic() + (0 if is_first else TIDY_S)

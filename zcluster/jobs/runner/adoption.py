@@ -90,6 +90,7 @@ class Search:
 
     def _stranded_functions(self, keys: QueueKeys, runners: Collection[RunnerRecord], now: float) -> Steps[set[str]]:
         """Return the functions that have adoptable jobs or schedules in a queue, and no job runner there."""
+        # Listing a queue's jobs is slow. So each cheaper test comes first, and a listing's result is kept for a while.
         hosts = [runner for runner in runners if runner.functions and not runner.draining]
         unserved = set(self._specs).difference(*(host.functions for host in hosts))
         if not unserved:
