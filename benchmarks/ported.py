@@ -1,7 +1,8 @@
-"""Programs on the pool of `zcluster.multiprocessing` and on the standard one, with two workers, as in `programs`.
+"""Programs on the ports of `multiprocessing` and `concurrent.futures` and on the standard modules, with two workers.
 
-Both pools are warm and fork, except in `forkserver`. Only `ten_pools` times a whole program, beside standard pools that
-spawn. `ordinary` and `forkserver` have the loads of the page, which are short and pass no `chunksize`.
+The pools are warm. Only `ten_pools` times a whole program, beside standard pools that spawn. `forkserver` and `futures`
+have the loads of the page, which are short, pass no `chunksize`, and use Python's default start method on Linux. The
+others fork, and `ordinary` is the same as `forkserver` otherwise.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from statistics import median
 from benchmarks.loads import run_script
 from benchmarks.programs import REPEATS, WARM_MAIN, Load
 from benchmarks.scorecard import OWN, Experiment, Figures, beside, measure_one
+from benchmarks.tasks import POOL
 
 STANDARD = "multiprocessing.Pool"
 THREAD = "multiprocessing.pool.ThreadPool(1)"
@@ -55,7 +57,7 @@ LOADS = {
 
 COMPUTING = """
 def compute(steps): return sum(range(steps))
-def run(pool): return pool.map(compute, [200_000] * 64)
+def run(pool): return list(pool.map(compute, [200_000] * 64))
 """
 RECORDS = """
 def rate(user): return {**user, "score": user["id"] / 7}
@@ -77,9 +79,13 @@ ORDINARY = {
     "map of 16 arrays of 8 MB, ms": ARRAYS,
     "imap of 2,000 tiny calls, ms": RETURNING.format("list(pool.imap(double, range(2_000)))"),
     "200 calls of apply in a row, ms": RETURNING.format("[pool.apply(double, [number]) for number in range(200)]"),
-    "40 steps of SciPy, ms": OPTIMIZING.format("evolve"),
+    "a burst of 4,000 calls of apply_async, ms": CALLS.format("2 * number", None),
     "40 steps of emcee, ms": OPTIMIZING.format("sample"),
-    "40 steps of cma, ms": OPTIMIZING.format("adapt"),
+}
+SUBMITTING = "[future.result() for future in [pool.submit(double, number) for number in range(2_000)]]"
+FUTURES = {
+    "2,000 calls of submit, ms": RETURNING.format(SUBMITTING),
+    "a map of 64 calls that compute, ms": COMPUTING,
 }
 ORDINARY_REPEATS = 3
 
@@ -110,6 +116,17 @@ def ordinary(start_method: str, system: str, scale: float) -> Figures:
     }
 
 
+def futures(system: str, scale: float) -> Figures:
+    module = "zcluster.futures" if system == OWN else "concurrent.futures"
+    main = WARM_MAIN.format(
+        repeats=max(1, round(ORDINARY_REPEATS * scale)),
+        imports=module,
+        pool=f"{module}.ProcessPoolExecutor(2)",
+        thread="concurrent.futures.ThreadPoolExecutor(1)",
+    )
+    return {title: 1000 * float(run_script(source + main)[1]) for title, source in FUTURES.items()}
+
+
 def ten_pools(system: str, scale: float) -> Figures:
     source = TEN_POOLS.format(**pool_source(system, "fork" if system == OWN else "spawn"))
     run_script(source)  # fills the caches
@@ -123,6 +140,7 @@ EXPERIMENTS = {
     },
     "ordinary": Experiment(partial(ordinary, "fork"), (OWN, STANDARD)),
     "forkserver": Experiment(partial(ordinary, "forkserver"), (OWN, STANDARD)),
+    "futures": Experiment(futures, (OWN, POOL)),
     "ten_pools": Experiment(ten_pools, (OWN, STANDARD), targets=[beside(TEN, STANDARD, 1.8)]),
 }
 

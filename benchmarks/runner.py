@@ -3,7 +3,7 @@
 In a round, each system of an experiment is measured once. The order is reversed in every other round.
 
 The page's run first gives all its experiments a round in turn, ROUNDS_MIN times. So a drifting machine affects all
-tables alike, and a run that ends early has figures for each. The remaining time goes to the README's rows.
+tables alike, and a run that ends early has figures for each. The remaining time goes to `tables.MORE_ROUNDS`.
 No figure influences the number of rounds, because stopping at a welcome interval would bias it.
 """
 
@@ -21,7 +21,7 @@ from benchmarks.common import say
 from benchmarks.isolation import ROOT, Failed
 from benchmarks.ratios import Comparison
 from benchmarks.scorecard import OWN, QUICK_SCALE, Experiment, Figures, Outcome
-from benchmarks.tables import HEADLINES
+from benchmarks.tables import MORE_ROUNDS
 
 LOGS = ROOT / "build" / "benchmarks"
 LIMIT_S = 480
@@ -32,7 +32,6 @@ TRIES = 3
 ROUNDS_MIN = 6
 """An even number, so that each system goes first equally often. It is enough for a paired ratio."""
 ROUNDS_MAX = 60
-OF_README = frozenset(row.experiment for row in HEADLINES)
 
 
 class OutOfTime(Exception):
@@ -58,7 +57,7 @@ class Progress:
     def page_rounds_max(self) -> int:
         if self.name == sweep.NAME:
             return 1
-        return ROUNDS_MAX if self.name in OF_README else ROUNDS_MIN
+        return ROUNDS_MAX if self.name in MORE_ROUNDS else ROUNDS_MIN
 
 
 @dataclass

@@ -9,7 +9,20 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from benchmarks import durability, failover, hosts, jobs, links, policies, ported, services, store, streams, tasks
+from benchmarks import (
+    durability,
+    failover,
+    hosts,
+    jobs,
+    links,
+    policies,
+    ported,
+    recovery,
+    services,
+    store,
+    streams,
+    tasks,
+)
 from benchmarks.loads import FIVE_NODES, SEVEN_NODES
 from benchmarks.postgres_callers import DBOS_CLIENT, ENQUEUES, GETS, PLAIN_SQL, PUTS
 from benchmarks.ratios import Comparison, Figure, speedup_text
@@ -141,8 +154,9 @@ class Variants(NamedTuple):
 
 def _ported_rows() -> Iterator[Row]:
     for title in ported.ORDINARY:
-        yield Row(f"`Pool`: {title}", "ported.ordinary", ported.under("fork", title), {ported.STANDARD: "fork"})
-        yield Row("the same", "ported.forkserver", ported.under("forkserver", title), {ported.STANDARD: "forkserver"})
+        yield Row(f"`Pool`: {title}", "ported.forkserver", ported.under("forkserver", title), {ported.STANDARD: "pool"})
+    for title in ported.FUTURES:
+        yield Row(f"`futures`: {title}", "ported.futures", title, _POOL)
 
 
 _ETCD, _REDIS, _RAFT = {ETCD: "etcd"}, {REDIS: "Redis"}, {OWN: ""}
@@ -173,6 +187,7 @@ TABLES: dict[str, Loads | Variants] = {
             WEB_ON_ONE,
             Row("a get, one caller, µs", "store.callers", store.GET_TIME[1], _ETCD),
             Row("gets per second, 64 callers", "store.callers", store.GETS[64], _ETCD),
+            *(Row(title, "recovery.checkpoints", title, _REDIS, ONE_NODE) for title in recovery.RESTARTS.values()),
         ],
     ),
     "engines": Loads(
@@ -258,8 +273,6 @@ TABLES: dict[str, Loads | Variants] = {
             Row("a task whose module's list grows, µs", "tasks.growing_data", tasks.GROWING, _POOL),
             Row("gets per second on PostgreSQL", "hosts.plain", hosts.rate_title(GETS, 1), _SQL, _POSTGRES),
             Row("puts per second on PostgreSQL", "hosts.plain", hosts.rate_title(PUTS, 1), _SQL, _POSTGRES),
-            Row("puts per second, 1 node, 1 process", "store.few", store.PROCESS_PUTS[1], _REDIS, ONE_NODE),
-            Row("the same, 4 processes", "store.few", store.PROCESS_PUTS[4], _REDIS, ONE_NODE),
         ],
     ),
 }
@@ -292,7 +305,14 @@ HEADLINES = (
         label="durable jobs/s", peers={jobs.CELERY_SOLO: "Celery (Redis, `solo`)", jobs.HUEY: "huey (SQLite)"}
     ),
 )
-"""The README's rows. Their experiments get the most rounds."""
+"""The README's rows."""
+
+MORE_ROUNDS = {
+    *("store.callers", "store.web", "store.many", "links.engines", "durability.modes", "streams.small"),
+    *("tasks.submits", "tasks.map", "tasks.start", "ported.forkserver", "ported.futures", "policies.mixed"),
+    *("jobs.backlog", "jobs.one"),
+}
+"""These experiments share the time that remains after six rounds of all. The others are steady, or far from a tie."""
 
 
 def systems_by_experiment() -> dict[str, set[str]]:

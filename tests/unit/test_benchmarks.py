@@ -16,7 +16,7 @@ from benchmarks import cached_reads, chart, durability, hosts, jobs, python_buil
 from benchmarks.__main__ import of_page, say_outcome
 from benchmarks.isolation import Failed, TooSlow
 from benchmarks.ratios import Comparison, Figure, speedup_text
-from benchmarks.runner import OF_README, ROUNDS_MAX, ROUNDS_MIN, OutOfTime, Progress, Runner
+from benchmarks.runner import ROUNDS_MAX, ROUNDS_MIN, OutOfTime, Progress, Runner
 from benchmarks.scorecard import (
     ETCD,
     ONE_NODE,
@@ -165,9 +165,9 @@ def test_experiments_and_their_systems_take_turns(machine: Machine) -> None:
     assert machine.turns == (forward + backward) * (ROUNDS_MIN // 2)
 
 
-def test_the_rows_of_the_readme_share_the_remaining_time(machine: Machine) -> None:
+def test_the_chosen_experiments_share_the_remaining_time(machine: Machine) -> None:
     page = machine.run("few", "web", "callers", budget_s=20 * (3 * ROUNDS_MIN + 8) + 5)
-    assert [each.name in OF_README for each in page] == [False, True, True]
+    assert [each.name in tables.MORE_ROUNDS for each in page] == [False, True, True]
     assert [each.rounds for each in page] == [ROUNDS_MIN, ROUNDS_MIN + 4, ROUNDS_MIN + 4]
     assert [each.outcome.seconds for each in page] == [20 * each.rounds for each in page]
     assert machine.run("web")[0].rounds == ROUNDS_MAX
@@ -304,7 +304,7 @@ def test_what_a_run_has_not_tried_is_left_out(complete: Results) -> None:
         ["hung leader", "`spawn`"],
         ["hung leader", ">spawn<", "30,000 dicts"],
     ]
-    for name in ("failover.hang", "ported.ordinary", "durability.power_cut"):
+    for name in ("failover.hang", "ported.forkserver", "durability.power_cut"):
         del complete.outcomes[name]
     del complete.outcomes["tasks.start"].measured[tables.START.title]["ProcessPoolExecutor-spawn"]
     assert shown() == [[], [], []]

@@ -42,6 +42,12 @@ class RedisServer:
     def __enter__(self) -> RedisServer:
         self.directory = Path(tempfile.mkdtemp(prefix="redis-bench-"))
         self.socket = self.directory / "redis.sock"
+        self.start()
+        return self
+
+    def start(self) -> None:
+        """Start the server on the directory's data. It may still be loading them when this returns."""
+        self.socket.unlink(missing_ok=True)
         options = {
             "port": "0",
             "unixsocket": str(self.socket),
@@ -58,12 +64,14 @@ class RedisServer:
             if self.process.poll() is not None or time.monotonic() > give_up:
                 self.__exit__()
                 raise RuntimeError("Redis did not start")
-            time.sleep(0.01)
-        return self
+            time.sleep(0.001)
 
-    def __exit__(self, *_: object) -> None:
+    def kill(self) -> None:
         self.process.kill()
         self.process.wait()
+
+    def __exit__(self, *_: object) -> None:
+        self.kill()
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def client(self) -> Any:
