@@ -59,6 +59,15 @@ def test_what_is_piped_in_is_read_back_exactly(client: Client) -> None:
     z("streams", "read", "lgo", code=9)
 
 
+def test_a_read_goes_on_from_a_saved_position_but_not_in_another_stream(client: Client) -> None:
+    for name in ("log", "other"):
+        client.stream(name).append_all([b"a", b"b", b"c"])
+    printed = z("streams", "read", "log", "--json").stdout.splitlines()
+    positions = [json.loads(line)["position"] for line in printed]
+    assert [z("streams", "read", "log", "--from", position).stdout for position in positions] == ["b\nc\n", "c\n", ""]
+    assert "another stream" in z("streams", "read", "other", "--from", positions[0], code=6).stderr
+
+
 def test_a_failed_append_says_how_far_it_came(client: Client) -> None:
     done = piped(b"a\nb\n" + b"x" * (RECORD_BYTES_MAX + 1) + b"\nc\n", "append", "log")
     assert done.exit_code == 2

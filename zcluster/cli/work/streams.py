@@ -75,6 +75,13 @@ def parse_position(text: str) -> Position:
         ) from None
 
 
+def parse_start(text: str) -> Position | str:
+    """Like `parse_position`, but also return a reader's saved position as it is."""
+    from zcluster.machines.streams.jumps import Bookmark
+
+    return text if Bookmark.parse(text) else parse_position(text)
+
+
 def _not_found(app: App, message: str) -> NoReturn:
     app.emit({"error": {"type": "NotFound", "message": message}})
     not_found(app, message)
@@ -354,10 +361,10 @@ def line_batches(source: BufferedIOBase, line_bytes_max: int, *, raw: bool = Fal
 @click.option(
     "--from",
     "position",
-    type=parse_position,
+    type=parse_start,
     default="start",
     metavar="POSITION",
-    help="An offset, start (default), end, a date, or an age such as 10m.",
+    help="An offset, a saved position, start (default), end, a date, or an age such as 10m.",
 )
 @click.option("--last", type=click.IntRange(0), metavar="N", help="Start N records before the end.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new records until Ctrl-C.")
@@ -368,7 +375,7 @@ def line_batches(source: BufferedIOBase, line_bytes_max: int, *, raw: bool = Fal
 def read(
     app: App,
     name: str,
-    position: Position,
+    position: Position | str,
     last: int | None,
     follow: bool,
     limit: int | None,
@@ -378,7 +385,8 @@ def read(
     """Print the values of a stream's records, each followed by a newline. No group's offset moves.
 
     Exits 6 if a wanted record has been removed, and 9 if there is no such stream; --follow waits for it. With --json
-    each line is an object, with the offset, time, key and value of one record.
+    each line is an object, with the offset, time, key and value of one record, and the `position` after it. To go on
+    later, give that to --from: unlike an offset, it exits 6 if the record was lost or the stream was deleted.
     """
     if last is not None and position != "start":
         raise click.UsageError("--last and --from contradict each other")
@@ -390,7 +398,7 @@ def read(
             stream, info = _existing(app, client, name)
         if not info.exists:
             app.say(f"there is no stream {name!r} yet; waiting for its first record")
-        start: int | datetime | None
+        start: int | str | datetime | None
         if position == "end" or last is not None:
             start = max(info.first, info.end - (last or 0))
         elif position == "start":
@@ -400,7 +408,7 @@ def read(
         try:
             with stream.read(start, follow=follow, timeout=timeout or 10) as reader:
                 records = _follow(reader, timeout) if follow else reader
-                _print_records(app, islice(records, limit and min(limit, sys.maxsize)), meta)
+                _print_records(app, reader, islice(records, limit and min(limit, sys.maxsize)), meta)
         except KeyboardInterrupt:  # the usual end; a reader of objects gets no error among them
             sys.exit(INTERRUPTED)
 
@@ -418,7 +426,7 @@ def _follow(reader: Reader, timeout: float | None) -> Iterator[Record]:
             sys.stdout.buffer.flush()
 
 
-def _print_records(app: App, records: Iterator[Record], meta: bool) -> None:
+def _print_records(app: App, reader: Reader, records: Iterator[Record], meta: bool) -> None:
     """Write one line for each record. Values are escaped on a terminal, and written unchanged elsewhere."""
     output = sys.stdout.buffer
     terminal = sys.stdout.isatty()
@@ -426,7 +434,7 @@ def _print_records(app: App, records: Iterator[Record], meta: bool) -> None:
     try:
         for record in records:
             if app.json:
-                line = _json_record(record).encode()
+                line = _json_record(record, reader.position).encode()
             elif meta:
                 line = _meta_record(record).encode()
             elif terminal:
@@ -438,10 +446,10 @@ def _print_records(app: App, records: Iterator[Record], meta: bool) -> None:
         output.flush()
 
 
-def _json_record(record: Record) -> str:
+def _json_record(record: Record, position: str | None) -> str:
     time_text = record.time.isoformat(timespec="milliseconds")
     fields = {"version": VERSION, "offset": record.offset, "time": time_text, "key": record.key}
-    return json_line(fields | value_fields(record.value))
+    return json_line(fields | value_fields(record.value) | {"position": position})
 
 
 def _meta_record(record: Record) -> str:
