@@ -41,10 +41,9 @@ async def search(q: str, request: Request) -> list[str]:
 
 @app.get("/events", response_class=EventSourceResponse)
 async def events(
-    request: Request, last_event_id: Annotated[int | None, Header(ge=0)] = None
+    request: Request, last_event_id: Annotated[str | None, Header()] = None
 ) -> AsyncIterator[ServerSentEvent]:
-    """An event's id is its offset, so a browser that reconnects goes on where it left off."""
-    start = None if last_event_id is None else last_event_id + 1
-    async with request.state.zcluster.stream("events").read(start, follow=True) as records:
+    """An event's id is the reader's position, so a browser that reconnects goes on where it left off."""
+    async with request.state.zcluster.stream("events").read(last_event_id, follow=True) as records:
         async for record in records:
-            yield ServerSentEvent(raw_data=record.value.decode(), id=str(record.offset))
+            yield ServerSentEvent(raw_data=record.value.decode(), id=records.position)

@@ -69,9 +69,13 @@ def test_notes_are_found_by_meaning_and_announced_once(model: None, monkeypatch:
             assert {event["text"] for event in read_events(web, 2, {})} == {CAT, RATES}
             assert web.get("/search", params={"q": "pets"}).json() == [CAT, RATES]
 
+            with web.stream("GET", "/events") as response:
+                ids = (line.removeprefix("id:").strip() for line in response.iter_lines() if line.startswith("id:"))
+                _, last_id = islice(ids, 2)
+
             z("deploy", "notes")
             web.post("/notes", json={"text": KITTEN})
-            assert read_events(web, 1, {"Last-Event-ID": "1"}) == [{"text": KITTEN, "related": CAT}]
+            assert read_events(web, 1, {"Last-Event-ID": last_id}) == [{"text": KITTEN, "related": CAT}]
             assert web.get("/search", params={"q": "money"}).json()[0] == RATES
     finally:
         z("down", "--purge", "--yes")
