@@ -327,6 +327,17 @@ def test_missing_workers(spec: ClusterSpec) -> None:
     assert status["problem_details"] == [{"code": "workers_missing", "nodes": [], "facts": facts}]
 
 
+def test_running_workers_are_not_missing_while_the_router_does_not_answer(spec: ClusterSpec) -> None:
+    said = supervisor()
+    worker = said["processes"][0] | {"kind": "worker"}
+    said["processes"] += [worker | {"name": f"n{i}.w1", "node": f"n{i}"} for i in (1, 2, 3)]
+    spec = msgspec.structs.replace(spec, settings=make_settings(workers=1))
+    sent = {name: answer for name, answer in answers().items() if name != "router"}
+    assert codes(describe(spec, said, sent)) == ["router_unreachable"]
+    said["processes"][-1]["state"] = "restarting"
+    assert describe(spec, said, sent)["problem_details"][-1]["facts"]["missing"] == 1
+
+
 def test_directory_bytes_with_vanishing_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Logs are trimmed and checkpoints pruned at any time; their names may just have been read."""
     for name in ("a", "b", "c"):

@@ -371,6 +371,8 @@ def _quorum_problems(status: Status) -> list[Problem]:
 def _worker_problems(status: Status) -> list[Problem]:
     """Report the missing workers, with the causes of their deaths where those are known."""
     missing = status.workers_expected - status.registered_workers
+    if status.router is None:  # only the router knows which workers have registered
+        missing = len(status.workers_down)
     if missing <= 0:
         return []
     reason = ", ".join(dict.fromkeys(worker.exit for worker in status.workers_down if worker.exit))
