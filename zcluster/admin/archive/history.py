@@ -183,7 +183,9 @@ def choose_history(histories: Sequence[History], moment: Moment) -> History:
     meant = [history for history in meant if history.name not in continued]
     if len(meant) != 1:
         problem = f"{len(meant)} histories" if meant else f"no history {moment.history!r} to restore"
-        choices = "\n".join(_choice(history, moment) for history in meant or usable)
+        listed = meant or usable
+        latest = max(filter(History.ranges, listed), key=lambda history: history.times()[1], default=None)
+        choices = "\n".join(_choice(history, moment, is_latest=history is latest) for history in listed)
         raise InvalidInput(f"{moment.address} has {problem}; choose one:\n{choices}")
     if not meant[0].ranges():
         raise DamagedBackup(f"{meant[0].doubts[0]}. No base is left, so nothing can be restored")
@@ -212,14 +214,15 @@ def _ranges_text(history: History) -> str:
     return ", ".join(map(str, history.ranges())) or "damaged"
 
 
-def _choice(history: History, moment: Moment) -> str:
+def _choice(history: History, moment: Moment, *, is_latest: bool) -> str:
     options = []
     if moment.at_ms is not None:
         options = ["--at", time_text(moment.at_ms)]
     elif moment.entry is not None:
         options = ["--index", str(moment.entry)]
     command = moment._replace(history=history.name).advice(*options)
-    return f'  cluster "{history.head.cluster}", {_ranges_text(history)}:\n    {command}'
+    mark = ", the latest" if is_latest else ""
+    return f'  cluster "{history.head.cluster}", {_ranges_text(history)}{mark}:\n    {command}'
 
 
 def ranges_with(history: History, moment: Moment) -> list[Range]:

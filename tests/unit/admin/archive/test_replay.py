@@ -215,6 +215,16 @@ def later_history(archive, digit, after_ms, cluster="shop"):
 
 
 @pytest.mark.medium
+def test_a_choice_of_histories_marks_the_latest(archive):
+    later_history(archive, "a", 9000, cluster="last")
+    later_history(archive, "f", 5000, cluster="middle")
+    with pytest.raises(InvalidInput) as refused:
+        restore(archive)
+    (marked,) = (line for line in str(refused.value).splitlines() if line.endswith(", the latest:"))
+    assert 'cluster "last"' in marked
+
+
+@pytest.mark.medium
 def test_a_time_selects_the_only_history_that_has_it(archive):
     last, middle = later_history(archive, "a", 9000), later_history(archive, "f", 5000)
     assert [history.head for history in reading.read_histories(archive.target)] == [
