@@ -20,6 +20,10 @@ log, a named registration, an absent member of a group, and a backup whose check
 
 `tests/data/lost-writes.tar.gz`: three nodes of release 0.12.0 after a power cut that dropped a write, with the file
 `losses`. A group with `retry="split"` has halved its 16 records twice, and its member died with the first four.
+
+`tests/data/restored.tar.gz`: two stopped nodes of release 0.13.0, restored under another name, so with `archive.off`.
+The clock of the restore was a century ahead, which pauses the `max_age` of 10 s for that long. Its events are those
+of an isolation, a drop and a staged scenario.
 """
 
 from __future__ import annotations
@@ -34,6 +38,7 @@ import pytest
 import zcluster
 from tests.e2e.cli.commands import z
 from tests.e2e.node_programs import OLDER
+from tests.polling import until
 from zcluster.admin.cluster import Cluster
 from zcluster.admin.lifecycle import down, up
 from zcluster.admin.restoring import recover
@@ -210,6 +215,27 @@ def test_stored_files_of_a_wiped_node_and_a_backup_with_a_history_open(private_h
             assert [record.value for record in client.stream("orders").read()] == [b"one", b"two"]
     finally:
         z("down", "--all")
+
+
+def test_stored_restored_cluster_keeps_its_old_records_and_takes_no_archive(
+    private_home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    unpack("restored", private_home)
+    monkeypatch.setenv("ZCLUSTER_ARCHIVE", str(tmp_path / "archive"))
+    try:
+        z("-c", "restored", "up", "--wait", "2m")
+        with zcluster.connect("restored") as client:
+            assert client.spec.settings.archive == ""
+            brief = client.stream("brief")
+            brief.configure(max_age=1)
+            brief.append(b"")
+            until(lambda: brief.info().first == 1)  # so the retention has run
+            assert [record.value for record in client.stream("orders").read()] == [b"one", b"two"]
+        shown = z("-c", "restored", "events", "-n", "1000").stdout
+        for text in ("elections are held", "n1 -> n2: drops all", "n1 -> n2: allows all", "cut off", "for 60 s"):
+            assert text in shown
+    finally:
+        down("restored")
 
 
 def users_keys(stored: dict[str, bytes]) -> dict[str, bytes]:

@@ -139,3 +139,9 @@ def test_a_stored_wait_for_a_child_cancels_it_before_the_compensation():
     life = load("booked", "0.13.0")
     life.cancel()
     assert (life.finish(samples.booking), life.job("trip").record.state) == ("cancelled: ", "cancelled")
+
+
+def test_a_saga_whose_children_have_ended_goes_on_with_its_compensation():
+    life = load("children ended", "0.13.0")
+    assert [key for key in life.data if key.endswith("/outcome/children ended")]
+    assert (life.finish(samples.unbooking), effects) == ("cancelled: ", ["cancel car"] * 2)

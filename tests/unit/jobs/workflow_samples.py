@@ -168,6 +168,12 @@ def booking() -> None:
     current_job().options(id="trip").enqueue("trip", trip).result()
 
 
+@job(name="samples:unbooking", retries=1)
+def unbooking() -> None:
+    current_job().undo("car", fail_first, 1, "cancel car")
+    current_job().options(id="trip").enqueue("trip", trip).result()
+
+
 def answer_late(life: Life) -> None:
     hotel_answers.set()
     until(lambda: not life.leases)
@@ -201,6 +207,7 @@ STORIES: dict[str, list[Callable[..., Any]]] = {  # each is a row of runs and co
     "auction": [auction],
     "booked": [booking],
     "travelling": [trip],
+    "children ended": [unbooking, Life.cancel, unbooking, unbooking],
 }
 
 

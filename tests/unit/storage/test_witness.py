@@ -416,3 +416,12 @@ def test_generation_tells_a_copy_with_the_old_inode_number_if_both_are_known(not
     witness.adopt()
     inode.number = present[0] | present[1] << 64
     assert witness.is_copied() == is_copied
+
+
+@pytest.mark.parametrize(("generation", "loss_term"), [(5, 0), (6, 2)])
+def test_stored_witness_with_a_generation_tells_a_copy_from_the_original(generation, loss_term):
+    """The sample was taken in term 2, from a witness with the inode number 7 and the generation 5."""
+    nodes = Nodes(1)
+    install_sample(nodes, "witness-with-generation.json")
+    nodes.disk.current[str(nodes.spec.path / "witness" / "1")].number = 7 | generation << 64
+    assert nodes.open(1).recovered.loss_term == loss_term
