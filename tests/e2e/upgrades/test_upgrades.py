@@ -245,9 +245,11 @@ def test_a_released_cluster_is_upgraded_in_place_while_it_is_down(tmp_path: Path
         assert client.kv.get("orders/0") == b"1"
 
 
-def test_a_named_actor_of_task_protocol_5_comes_back(private_home: Path) -> None:
+@pytest.mark.parametrize("protocol", [5, 8])
+def test_a_stored_named_actor_comes_back(private_home: Path, protocol: int) -> None:
     cluster, _ = lifecycle.up("default", {"nodes": 1, "workers": 1}, WAIT_S)
-    kept = shutil.copytree(Path(__file__).parents[2] / "data" / "actor-protocol-5", private_home / "default" / "actors")
+    sample = Path(__file__).parents[2] / "data" / f"actor-protocol-{protocol}"
+    kept = shutil.copytree(sample, private_home / "default" / "actors")
     (record_file,) = kept.glob("*.json")
     record_file.write_text(json.dumps(json.loads(record_file.read_text()) | {"python": PYTHON}))  # it has no bytecode
     use_this_import_path(record_file.with_suffix(".recipe"))
