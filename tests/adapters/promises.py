@@ -7,6 +7,7 @@ state what is true, and no difference goes unnoticed.
 from __future__ import annotations
 
 import asyncio
+import functools
 import itertools
 import os
 import sys
@@ -592,6 +593,22 @@ def mapping(client: zcluster.Client) -> None:
     assert [next(results), next(results)] == [1, 4]
     with pytest.raises(TypeError):
         next(results)
+
+
+class Tally:
+    calls = 0
+
+    def __call__(self, *_: object) -> int:
+        self.calls += 1
+        return self.calls
+
+
+@promise("each call has its own copy of a callable's data", POOLS)
+def callable_with_data(client: zcluster.Client) -> None:
+    for count in Tally(), Tally().__call__, functools.partial(Tally.__call__, Tally()), functools.partial(Tally(), 0):
+        assert [client.submit(count).result(60) for _ in range(4)] == [1] * 4
+        assert list(client.map(count, range(100))) == [1] * 100
+        assert list(client.map(count, range(6), chunksize=3)) == [1, 2, 3] * 2  # as in concurrent.futures
 
 
 @promise("`as_completed`, `wait`", POOLS)

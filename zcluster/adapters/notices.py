@@ -27,7 +27,7 @@ import sys
 import types
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakSet, finalize, getweakrefs, ref
 
@@ -36,7 +36,7 @@ from zcluster.base.text.notices import notify
 from zcluster.tasks.shipping.globals.variables import is_light
 from zcluster.tasks.shipping.pickling.bytecode import analyze, uses
 from zcluster.tasks.shipping.pickling.modules import goes_by_value
-from zcluster.tasks.shipping.pickling.value_types import CONTAINERS, is_frozen, own_attributes
+from zcluster.tasks.shipping.pickling.value_types import CONTAINERS, is_frozen
 from zcluster.tasks.shipping.setup import own_modules, settings
 from zcluster.tasks.shipping.setup.module_state import WRAPPERS
 from zcluster.tasks.shipping.setup.replay_plan import Plan
@@ -52,7 +52,6 @@ class Difference(enum.Enum):
     GLOBALS = "each function has its own copy of the script's globals ({}). Keep data that tasks change in a module"
     CLASSES = "tasks share a class of the script, so they may see another value of {}. Pass it as an argument"
     LOOKUP = "a task finds only the parts of the script that it names, also with {}. Put the others into a module"
-    CALLABLE = "calls may share one copy of a callable's data ({}). Pass data that they change as an argument"
     FINALIZER = "an argument ({}) may be finalized before its task runs. Keep a reference until the task has ended"
     MEMMAP = "a {} is copied, so writes do not reach its file. Pass the path, and open it in the task"
     PROCESS = "a task runs in a worker's process and environment ({}). Pass settings as arguments, and use subprocess"
@@ -112,8 +111,6 @@ class Notices:
             yield Difference.MODULES, attribute
         if any(b"\x8c\x06memmap\x94" in data for data in pickles):
             yield Difference.MEMMAP, "numpy.memmap"
-        if not all(map(is_frozen, _held_by(function))):
-            yield Difference.CALLABLE, type(function).__name__
         for one in (function, *packed.definitions):
             if type(one) is types.FunctionType and one.__code__ not in self._examined:
                 self._examined.add(one.__code__)
@@ -142,14 +139,6 @@ def _has_finalizer(value: Any) -> bool:
         return False
     callbacks = [type(one.__callback__) for one in getweakrefs(value) if type(one) is ref]
     return finalize in callbacks or hasattr(type(value), "__del__")
-
-
-def _held_by(function: Any) -> list[Any]:
-    """Return the values that a partial function, a bound method or a callable object takes along."""
-    if isinstance(function, partial):
-        return [*function.args, *function.keywords.values(), *_held_by(function.func)]
-    holder = function.__self__ if type(function) is types.MethodType else function
-    return [holder] if own_attributes(holder) and not hasattr(holder, "__name__") else []
 
 
 def _differences_in_code(function: types.FunctionType) -> Iterator[tuple[Difference, str]]:

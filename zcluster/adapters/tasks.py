@@ -308,6 +308,8 @@ class AdapterBackend:
         packed = pack(self.name, request.function, items, None)
         if packed.futures and len(items) > 1:
             return [chunk for item in items for chunk in self.submit_chunks(request, [item])]
+        if len(items) > 1 and request.chunksize is None:  # with it, a chunk has one copy, as in concurrent.futures
+            packed = packed._replace(pickled=packed.pickled._replace(calls_share_function=False))
         return [Chunk(items, self._start(request.function, packed, request.options, self._may_rerun(request.flags)))]
 
     def _start(self, function: Any, packed: Packed, options: Options, rerun: bool) -> AdapterFuture[Any]:
