@@ -55,6 +55,17 @@ def remove_endpoint(spec: ClusterSpec, client: int) -> None:
             os.unlink(endpoint.removeprefix("ipc://"))
 
 
+def listening_clients(sockets: str) -> set[int]:
+    """Return the clients that have a socket file in the cluster's directory of sockets."""
+    clients = set()
+    with suppress(OSError):
+        for name in os.listdir(sockets):
+            if name.startswith(CLIENT_NAME):
+                with suppress(ValueError):
+                    clients.add(int(name.removeprefix(CLIENT_NAME), 16))
+    return clients
+
+
 class Answers:
     """Sends answers to the clients of one cluster.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import random
+from contextlib import closing
 from unittest.mock import Mock
 
 import pytest
@@ -11,7 +12,9 @@ import pytest
 from tests.unit.tasks.dispatcher_bench import A, B
 from tests.unit.tasks.router_bench import open_bench
 from zcluster.base.types import SECOND
+from zcluster.host.platform import datagram_socket
 from zcluster.tasks import protocol as p
+from zcluster.tasks.direct import CLIENT_NAME
 from zcluster.tasks.failures import Failure, failed_run
 from zcluster.tasks.router import backlog
 from zcluster.tasks.router.backend import Backend
@@ -161,6 +164,27 @@ def test_the_files_of_a_client_that_has_died_with_the_router_expire(bench):
     bench.wait(ORPHAN_NS - SECOND)
     assert files(bench)
     bench.wait(SECOND)
+    assert not files(bench)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_output_waits_for_a_suspended_program_as_long_as_it_lives(bench, monkeypatch, returns):
+    monkeypatch.setattr("zcluster.transport.datagrams.BINDING_S", 0)
+    monkeypatch.chdir(bench.spec.socket_directory)
+    client, worker = bench.client(), bench.worker()
+    with closing(datagram_socket()) as answers:
+        answers.bind(f"{CLIENT_NAME}{A:x}")
+        write(worker, 1)
+        bench.restart()
+        worker.connect()
+        bench.wait(ORPHAN_NS + SECOND)
+        write(worker.join(), 2)
+        bench.wait(SECOND)
+        if returns:
+            client.inbox.clear()
+            client.connect()
+            assert read_all(client.join()) == lines_of([1, 2])
+    bench.wait(10 * SECOND)
     assert not files(bench)
 
 

@@ -15,7 +15,7 @@ from zcluster.config import CLIENT
 from zcluster.node.disk_thread import RepeatedJob
 from zcluster.tasks import protocol as p
 from zcluster.tasks import queries, shared_files
-from zcluster.tasks.direct import CLIENT_NAME, remove_endpoint
+from zcluster.tasks.direct import CLIENT_NAME, listening_clients, remove_endpoint
 from zcluster.tasks.hosting import RouterActors
 from zcluster.tasks.router.actions import ToClient
 from zcluster.tasks.router.backend import Backend
@@ -66,13 +66,14 @@ class Frontend(PeerSocket):
         self._peers: dict[int, ClientPeer] = {}  # by client id
         self._sweep_at: Nanoseconds = 0
         self._workers_reported = 0
-        self._sweep = RepeatedJob(self.disks.upkeep, self._plan_sweep, lambda _: self.reactor.handle_exits())
+        self._sweep = RepeatedJob(self.disks.upkeep, self._plan_sweep, self._swept)
+        self._listening: set[int] = set()  # the clients whose processes lived at the last sweep, even if suspended
         self._backlogs: dict[int, OutputBacklog] = {}  # by client id
         for start, client, path, size_bytes in find_segments(self.spec.path / "run"):
             self._backlog(client).inherit(path, start, size_bytes)
         self._backlog_bytes_max = p.PRIVATE_BACKLOG_BYTES_MAX if self.spec.ephemeral else p.BACKLOG_BYTES_MAX
         self._expects_until = time.monotonic_ns() + ORPHAN_NS  # until then, an earlier router's clients may return
-        self._left: set[int] = set()  # the clients that have gone before `_expects_until`
+        self._left: set[int] = set()  # the clients that have gone, but would otherwise be expected
         self._has_left = False
         self._farewells: set[int] = set()  # the clients that have yet to confirm theirs
         backend.on_output = self._keep_output
@@ -159,8 +160,7 @@ class Frontend(PeerSocket):
         self._peers.pop(peer.id, None)
         self._farewells.discard(peer.id)
         self._drop_backlog(peer.id)
-        if time.monotonic_ns() < self._expects_until:
-            self._left.add(peer.id)
+        self._left.add(peer.id)
         self.dispatcher.client_gone(peer.id, time.monotonic_ns())
         self.disks.upkeep.start(partial(remove_endpoint, self.spec, peer.id))
 
@@ -237,9 +237,13 @@ class Frontend(PeerSocket):
     def _keep_output(self, output: list[p.ClientOutput], now: Nanoseconds) -> None:
         """Add a worker's output to the backlogs of the clients that are connected, or may be an earlier router's."""
         for client, pieces in groupby(output, lambda piece: piece.client):
-            if client in self._peers or (now < self._expects_until and client not in self._left):
+            if client in self._peers or self._may_return(client, now):
                 self._backlog(client).add([piece.output for piece in pieces], now)
                 self._on_backlog(client)
+
+    def _may_return(self, client: int, now: Nanoseconds) -> bool:
+        """Return whether a client that is not connected may be one of an earlier router."""
+        return (now < self._expects_until or client in self._listening) and client not in self._left
 
     def _drop_backlog(self, client: int) -> None:
         self._backlogs[client].drop()
@@ -262,8 +266,8 @@ class Frontend(PeerSocket):
         self.reporter.measure_rate(now)
         self._sweep.request()
         if now >= self._expects_until:
-            self._left.clear()
-            for client in self._backlogs.keys() - self._peers.keys():
+            self._left &= self._listening
+            for client in self._backlogs.keys() - self._peers.keys() - self._listening:
                 self._drop_backlog(client)
         for peer in list(self._peers.values()):
             if self._send_waiting(peer):
@@ -274,7 +278,7 @@ class Frontend(PeerSocket):
             elif now - peer.stalled_since > self.GONE_NS and not self._is_connected(peer):
                 self._gone(peer)
 
-    def _plan_sweep(self) -> Callable[[], None]:
+    def _plan_sweep(self) -> Callable[[], set[int]]:
         """Return the job that checks the processes of other containers, and removes the files of ended programs."""
         spec, connected, now = self.spec, set(self._peers), time.monotonic_ns()
         polled = self.reactor.polled_processes()
@@ -282,14 +286,19 @@ class Frontend(PeerSocket):
         if sweeps_sockets:
             self._sweep_at = now + self.SWEEP_NS
 
-        def sweep() -> None:
+        def sweep() -> set[int]:
             for watch in polled:
                 watch.check()
             shared_files.sweep(spec.directory, spec.socket_directory, connected)
             if sweeps_sockets:
                 remove_abandoned(spec.socket_directory, (CLIENT_NAME, "items-"))
+            return listening_clients(spec.socket_directory)
 
         return sweep
+
+    def _swept(self, listening: set[int]) -> None:
+        self._listening = listening
+        self.reactor.handle_exits()
 
     def _is_connected(self, peer: ClientPeer) -> bool:
         """Return whether a client is still connected, by trying to send it an empty update."""
