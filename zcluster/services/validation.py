@@ -192,7 +192,7 @@ class _ImpossibleCheck(Check):
 def _pydantic() -> ModuleType | None:
     """Return pydantic, if version 2 or later is installed."""
     try:
-        import pydantic
+        import pydantic.fields  # the package loads its modules only on demand
     except ImportError:
         return None
     return pydantic if hasattr(pydantic, "TypeAdapter") else None
