@@ -67,11 +67,14 @@ pytestmark = pytest.mark.zcluster(nodes=1, workers=0)
 OWN = os.environ["ZCLUSTER_NAME"]
 client, handle = zcluster.connect(), Cluster(OWN)
 client.kv.get("connected at import")
+shop = client.service("Shop")
+shop.buy().cancel()
 
 @pytest.mark.parametrize("use", [
     lambda: client.kv.put("k", b""),
     lambda: client.options(retries=1).submit(print),
     lambda: asyncio.run(put()),
+    lambda: shop.buy(),
     lambda: zcluster.connect(OWN),
     lambda: handle.kill("n1"),
     lambda: handle.down(purge=True),
@@ -121,7 +124,7 @@ def test_tests_with_our_fixtures_cannot_reach_it(own: zcluster.LocalCluster, tmp
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--rootdir", str(tmp_path)]
     environment = os.environ | {"ZCLUSTER_NAME": str(own.directory)}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-    assert "13 passed" in done.stdout, done.stdout
+    assert "14 passed" in done.stdout, done.stdout
     assert "was opened while the tests were being imported" in done.stdout
     with own.connect() as client:
         assert client.kv.list() == DATA
