@@ -1,4 +1,4 @@
-"""A workflow's wait inside a transaction of psycopg. `tests/unit/jobs/test_safe_defaults.py` has sqlite3."""
+"""A step inside a transaction of psycopg. `tests/unit/jobs/test_safe_defaults.py` has sqlite3."""
 
 from __future__ import annotations
 
@@ -19,11 +19,13 @@ if MISSING is None:
 
 
 @pytest.mark.parametrize("has_block", [False, True])
-def test_only_a_wait_with_the_uncommitted_writes_of_a_step_fails(postgres, has_block):
+def test_only_a_step_that_leaves_its_writes_uncommitted_fails(postgres, has_block):
     table = new_schema()
 
     def insert(connection):
         connection.execute(f"insert into {table} values (1)")
+        if life.runner == "mended":
+            connection.commit()
 
     def count(connection):
         return connection.execute(f"select count(*) from {table}").fetchone()[0]
@@ -31,10 +33,8 @@ def test_only_a_wait_with_the_uncommitted_writes_of_a_step_fails(postgres, has_b
     def flow():
         run = current_job()
         with psycopg.connect(postgres.url) as connection:
-            with connection.transaction() if has_block else nullcontext():
+            with connection.transaction() if has_block and life.runner != "mended" else nullcontext():
                 run.step("book", insert, connection)
-                if life.runner != "mended":
-                    run.sleep("too early", 1)
             connection.commit()
             rows = run.step("count", count, connection)
             run.sleep("cool off", 1)
@@ -43,7 +43,7 @@ def test_only_a_wait_with_the_uncommitted_writes_of_a_step_fails(postgres, has_b
     with psycopg.connect(postgres.url, autocommit=True) as connection:
         connection.execute(f"create table {table} (number int)")
         life = Flow(flow)
-        assert (life.end().startswith("failed: WaitInTransaction"), count(connection)) == (True, 0)
+        assert (life.end().startswith("failed: LeftUncommitted"), count(connection)) == (True, 0)
         life.runner = "mended"
         life.retry()
         assert (life.end(), count(connection)) == (1, 1)

@@ -25,7 +25,8 @@ from zcluster.errors import Closed, Compacted, Error, InvalidInput, LeaseExpired
 from zcluster.host.platform import peers
 from zcluster.host.platform.clock import monotonic_ns
 from zcluster.jobs import hooks, host
-from zcluster.jobs.databases.connections import check_atomic_blocks, connection_care, count_atomic_blocks, keep_sessions
+from zcluster.jobs.databases.connections import connection_care, keep_sessions
+from zcluster.jobs.databases.watching import commit_check
 from zcluster.jobs.workflow import event_loop, stacks
 from zcluster.streams.groups import admin
 from zcluster.streams.groups.attempt import Attempt
@@ -143,10 +144,13 @@ class MemberLoop:
 
     def _handle(self, batch: BaseBatch[Any]) -> None:
         with self._attempt(batch) as attempt:
-            with self._calling(batch, attempt), connection_care(is_async=False), hooks.within(self._hooks, batch):
-                atomic_blocks = count_atomic_blocks()
+            with (
+                self._calling(batch, attempt),
+                connection_care(is_async=False),
+                commit_check(),
+                hooks.within(self._hooks, batch),
+            ):
                 _check_result(self._function, self._function(batch))
-                check_atomic_blocks(atomic_blocks)
             while not interrupt.requested:
                 with _ignoring_outage():
                     settle_attempt(batch)
@@ -170,7 +174,7 @@ class MemberLoop:
     async def _handle_async(self, batch: BaseBatch[Any]) -> None:
         with self._attempt(batch) as attempt:
             with self._calling(batch, attempt), connection_care(is_async=True):
-                async with hooks.within_async(self._hooks, batch):
+                async with commit_check(), hooks.within_async(self._hooks, batch):
                     await self._function(batch)
             while not interrupt.requested:
                 with _ignoring_outage():

@@ -30,6 +30,7 @@ from zcluster.django.results import (
     worker_ids,
 )
 from zcluster.errors import OverMemory, TaskTimeout, WorkerDied
+from zcluster.jobs.databases.writes import LeftUncommitted
 from zcluster.jobs.model.definition import JobSpec
 from zcluster.jobs.model.info import JobInfo, seconds
 from zcluster.jobs.model.records import INLINE_BYTES_MAX
@@ -41,7 +42,7 @@ from zcluster.jobs.workflow.logs import stored_exception
 from zcluster.jobs.workflow.uncommitted import WaitInTransaction
 from zcluster.tasks import interrupt
 
-STOPS: Final = frozenset(map(class_path, (TaskTimeout, OverMemory, WorkerDied, WaitInTransaction)))
+STOPS: Final = frozenset(map(class_path, (TaskTimeout, OverMemory, WorkerDied, WaitInTransaction, LeftUncommitted)))
 """A final failure with one of these is announced by `announce_stop` alone, even if the task itself has raised it."""
 
 

@@ -1,4 +1,4 @@
-"""Running a service's methods inside the hooks of `@around("services")`."""
+"""Running a service's methods inside the hooks of `@around("services")`, and inside `commit_check`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from typing import Any
 from zcluster.actors.handle import has_async_methods
 from zcluster.errors import WrongType
 from zcluster.jobs import hooks
+from zcluster.jobs.databases.connections import uses_django
+from zcluster.jobs.databases.watching import commit_check
 from zcluster.tasks.shipping.calls import run_coroutine
 
 Method = Callable[..., Any]
@@ -27,7 +29,7 @@ class Methods:
 
     def get(self, name: str) -> Method:
         method: Method = getattr(self._instance, name)
-        if not self._hooks:
+        if not self._hooks and not uses_django():
             return method
         call = hooks.ServiceCall(self._service, name)
 
@@ -35,14 +37,14 @@ class Methods:
             return self._surround_items(call, method(*args, **kwargs))
 
         def run_plain(*args: Any, **kwargs: Any) -> Any:
-            with hooks.within(self._hooks, call):
+            with commit_check(), hooks.within(self._hooks, call):
                 result = method(*args, **kwargs)
                 if inspect.iscoroutine(result):
                     result = run_coroutine(result)
             return self._surround_items(call, result)
 
         async def run_async(*args: Any, **kwargs: Any) -> Any:
-            async with hooks.within_async(self._hooks, call):
+            async with commit_check(), hooks.within_async(self._hooks, call):
                 result = method(*args, **kwargs)
                 if inspect.iscoroutine(result):
                     result = await result
@@ -66,10 +68,10 @@ class Methods:
         return self._iterate(call, result)
 
     def _iterate(self, call: hooks.ServiceCall, items: Generator[Any, Any, Any]) -> Generator[Any, Any, Any]:
-        with hooks.within(self._hooks, call):
+        with commit_check(), hooks.within(self._hooks, call):
             return (yield from items)
 
     async def _iterate_async(self, call: hooks.ServiceCall, items: AsyncGenerator[Any, Any]) -> AsyncGenerator[Any]:
-        async with hooks.within_async(self._hooks, call), aclosing(items):
+        async with commit_check(), hooks.within_async(self._hooks, call), aclosing(items):
             async for item in items:
                 yield item

@@ -64,34 +64,117 @@ with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as 
             batch.commit()
 """
 LEAVE_OPEN = """
+import asyncio, threading
+from contextlib import nullcontext
 import zcluster
+from asgiref.sync import sync_to_async
 from django.conf import settings
-from django.db import transaction
+from django.db import connection, transaction
+from zcluster.jobs import around
 
 settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite"}})
 
-@zcluster.job
-def book(leaves_open=True):
-    with transaction.atomic():
-        pass
-    if leaves_open:
-        transaction.atomic().__enter__()
+def insert(how):
+    connection.cursor().execute("insert into payments values (%s)", [how])
 
-@zcluster.consumer("orders", group="booking", attempts=1, dead_letters="bad")
+@around
+def commit_later(run):
+    if run.id == "hook":
+        with transaction.atomic():
+            yield
+    else:
+        yield
+
+@zcluster.job
+def book(how):
+    if "manual" in how:
+        transaction.set_autocommit(False)
+    if how == "open":
+        transaction.atomic().__enter__()
+    with transaction.atomic() if how == "atomic" else nullcontext():
+        insert(how)
+    if how == "manual commit":
+        transaction.commit()
+
+@zcluster.job
+async def book_async(how):
+    await sync_to_async(book)(how)
+
+@zcluster.job(overlap=2)
+async def overlapping(how):
+    await sync_to_async(book)(how)
+
+@zcluster.job
+def in_step(how):
+    zcluster.current_job().step("book", book, how)
+    if how == "manual":
+        transaction.commit()
+
+@zcluster.consumer("orders", group="plain", attempts=1, dead_letters="bad")
 def consume(batch):
-    book()
+    book("open")
+
+@zcluster.consumer("orders", group="async", attempts=1, dead_letters="bad")
+async def consume_async(batch):
+    await book_async("open")
+
+@zcluster.service
+class Plain:
+    def book(self, how):
+        book(how)
+
+@zcluster.service
+class Awaited:
+    async def book(self, how):
+        await book_async(how)
+
+    async def give_up(self):
+        has_written, self.may_commit = threading.Event(), threading.Event()
+
+        @sync_to_async
+        @transaction.atomic
+        def linger():
+            insert("late")
+            has_written.set()
+            self.may_commit.wait()
+
+        self.task = asyncio.create_task(linger())
+        await asyncio.to_thread(has_written.wait)
+
+    async def finish(self):
+        self.may_commit.set()
+        await self.task
 """
 SEE_FAILURES = """
+import sqlite3
 import zcluster
 from zcluster.admin.deploying.deploy import deploy
 
+database = sqlite3.connect("db.sqlite", autocommit=True)
+database.execute("create table payments (how)")
+
+def check(how, error):
+    rows = database.execute("delete from payments returning how").fetchall()
+    if how in ("open", "manual"):
+        assert "transaction" in str(error) and not rows, (how, error, rows)
+    else:
+        assert not error and rows == [(how,)], (how, error, rows)
+
 with zcluster.LocalCluster(nodes=1, workers=1) as cluster, cluster.connect() as client:
     deploy(cluster, "bookings")
-    assert "returned inside a transaction" in client.jobs.enqueue("bookings:book").wait(60).error
-    client.jobs.enqueue("bookings:book", False).result(60)
+    for how in ("open", "manual", "manual commit", "atomic"):
+        for function in ("book", "book_async", "overlapping", "in_step"):
+            check(how, client.jobs.enqueue(f"bookings:{function}", how).wait(60).error)
+        for service in ("Plain", "Awaited"):
+            check(how, client.service(service).book(how).exception(60))
+    check("atomic", client.jobs.options(id="hook").enqueue("bookings:book", "atomic").wait(60).error)
+    client.service("Awaited").give_up().result(60)
+    check("late", client.service("Awaited").finish().exception(60))
     client.stream("orders").append(b"tea")
-    with client.stream("bad").group("test") as group:
-        assert len(group.next(60)) == 1
+    with client.stream("bad").group("test", batch_size=1) as group:
+        for _ in range(2):
+            group.next(60).commit()
+database.close()
 """
 
 
@@ -120,7 +203,7 @@ def test_services_and_consumers_keep_the_sql_session_of_on_start(tmp_path: Path)
     subprocess.run([python_with_django(), "-c", COUNT_VISITS], cwd=tmp_path, timeout=200, check=True)
 
 
-def test_work_that_returns_inside_atomic_fails(tmp_path: Path) -> None:
+def test_work_that_returns_without_committing_its_writes_fails(tmp_path: Path) -> None:
     (tmp_path / "bookings.py").write_text(LEAVE_OPEN)
     subprocess.run([python_with_django(), "-c", SEE_FAILURES], cwd=tmp_path, timeout=200, check=True)
 

@@ -340,27 +340,57 @@ def insert(target):
 
 @pytest.mark.parametrize("options", [{}, {"autocommit": False}])
 @pytest.mark.parametrize("form", ["connection", "cursor", "inner step"])
-def test_a_wait_in_a_drivers_transaction_halts_and_the_retry_writes_the_rows(database, form, options):
+def test_a_step_that_leaves_a_drivers_writes_open_halts_and_the_retry_writes_the_rows(database, form, options):
+    def book(target):
+        insert(target)
+        if life.runner == "mended":
+            getattr(target, "connection", target).commit()
+
     def flow():
         run = current_job()
         run.undo("order", note, "refund")
         with database(**options) as connection:
             try:
                 if form == "inner step":
-                    run.step("pay", lambda: run.step("book", insert, target=connection))
+                    run.step("pay", lambda outer: run.step("book", book, target=outer), connection)
                 else:
-                    run.step("book", insert, connection.cursor() if form == "cursor" else connection)
-                if life.runner == "mended":
-                    connection.commit()
-                run.sleep("cool off", 1)
+                    run.step("book", book, connection.cursor() if form == "cursor" else connection)
             finally:
                 connection.commit()
 
     life = Flow(flow, retries=1)
-    assert life.end().startswith("failed: WaitInTransaction")
+    assert life.end().startswith("failed: LeftUncommitted")
     life.runner = "mended"
     life.retry()
     assert (life.end(), effects) == (None, [])
+
+
+@pytest.mark.parametrize("ending", ["returns", "raises", "commits"])
+def test_steps_that_share_a_connection_are_judged_when_the_last_one_ends(database, ending):
+    async def book(connection):
+        await asyncio.sleep(1)
+        insert(connection)
+        if life.runner == "mended":
+            connection.commit()
+
+    async def finish(connection):
+        await asyncio.sleep(2)
+        if ending == "commits":
+            connection.commit()
+        elif ending == "raises" and life.runner != "mended":
+            raise ConnectionError
+
+    async def flow():
+        run = current_job()
+        with database() as connection:
+            await asyncio.gather(run.step("book", book, connection), run.step("finish", finish, connection))
+
+    life = Flow(flow, retries=1)
+    if ending != "commits":
+        assert life.end().startswith("failed: LeftUncommitted")
+        life.runner = "mended"
+        life.retry()
+    assert life.end() is None
 
 
 @pytest.mark.parametrize("journal_mode", ["delete", "wal"])
@@ -383,9 +413,9 @@ def test_a_step_that_commits_is_kept_although_the_next_transaction_is_open(datab
 def test_a_later_transaction_is_not_taken_for_that_of_a_step(database):
     def flow():
         with database() as connection:
-            current_job().step("book", insert, connection)
-            connection.commit()
+            current_job().step("book", lambda one: insert(one) or one.commit(), connection)
             connection.execute("insert into payments values ('draft')")
+            current_job().step("look", lambda one: one.execute("select * from payments").fetchone(), connection)
             current_job().sleep("cool off", 1)
 
     assert Flow(flow).end() is None

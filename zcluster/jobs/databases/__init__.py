@@ -2,7 +2,7 @@
 
     connections        closing Django's broken and expired connections around each job, batch and call
     watching           finding the SQL writes that a block of code leaves uncommitted
-    django_writes      recording such writes in Django
+    django_writes      recording such writes in Django, and failing work that returns with them
     sqlalchemy_writes  recording such writes in SQLAlchemy
     writes             the records of writes, which the three modules above share
     driver_writes      finding such writes on a connection of sqlite3 or psycopg

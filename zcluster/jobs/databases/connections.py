@@ -21,8 +21,6 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext, supp
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
-from zcluster.errors import InvalidInput
-
 LOGGER: Final = logging.getLogger("zcluster.databases")
 
 _NO_CARE: Final = nullcontext()
@@ -97,20 +95,9 @@ def _keep_own_sessions() -> None:
             connection.health_check_enabled = True  # so that no call fails after a restart of the database
 
 
-def count_atomic_blocks() -> int:
-    """Return the number of Django's `atomic` blocks that are open on this thread."""
-    if not uses_django():
-        return 0
-    return sum(len(one.atomic_blocks) for one in sys.modules["django.db"].connections.all(initialized_only=True))
-
-
-def check_atomic_blocks(count_before: int) -> None:
-    """Raise InvalidInput if a function has returned with a further block open, whose writes will be rolled back."""
-    if count_atomic_blocks() > count_before:
-        raise InvalidInput(
-            "the function has returned inside a transaction of Django, so its writes are rolled back; leave each "
-            "`atomic` block before the return"
-        )
+def is_kept(connection: Any) -> bool:
+    """Return whether a connection is as the set-up has left it, perhaps in a transaction that outlasts the calls."""
+    return _kept.get(connection) == _Session.of(connection)
 
 
 def connection_care(*, is_async: bool, suspended: Collection[object] = ()) -> AbstractContextManager[None]:
@@ -199,7 +186,7 @@ def _tend_connections(has_suspended: bool) -> None:
         try:
             if _usage.count or has_suspended:
                 _close_if_broken(connection)
-            elif _kept.get(connection) == _Session.of(connection):
+            elif is_kept(connection):
                 _tend_kept(connection)
             elif connection.in_atomic_block:
                 LOGGER.warning("rolling back a transaction that was left open on the database %r", connection.alias)
@@ -208,6 +195,8 @@ def _tend_connections(has_suspended: bool) -> None:
             else:
                 connection.queries_log.clear()  # with DEBUG, it holds the text of thousands of queries
                 connection.close_if_unusable_or_obsolete()
+                if connection.connection is not None and not connection.autocommit:
+                    connection.rollback()
         except Exception as error:
             LOGGER.warning("cannot close the connection to the database %r: %s", connection.alias, error)
         _report_lost_session(connection)

@@ -1,20 +1,29 @@
 """Records the writes that are made inside Django's `transaction.atomic`.
 
 Each write is a callback of `on_commit`. Django calls it after the commit, and drops it from `run_on_commit` when the
-transaction or a savepoint is rolled back.
+transaction or a savepoint is rolled back. `CommitCheck` fails a piece of work that leaves such a write open.
 """
 
 from __future__ import annotations
 
+import asyncio
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any, Final
 
+from asgiref.sync import SyncToAsync
 from django.db import connections
 from django.db.backends.signals import connection_created
 
-from zcluster.jobs.databases.writes import Block, Write, aborts_transaction, may_write, running_block
+from zcluster.jobs.databases import driver_writes
+from zcluster.jobs.databases.connections import is_kept
+from zcluster.jobs.databases.writes import LeftUncommitted, Write, aborts_transaction, may_write, running_block
 
+SHARED_THREAD_WAIT_S: Final = 1.0
+
+_check: Final[ContextVar[CommitCheck | None]] = ContextVar("zcluster.databases.check", default=None)
 _aborted: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 """The connections whose latest statement has aborted their transaction."""
 
@@ -44,6 +53,68 @@ class DjangoWrite(Write):
         return connection.run_on_commit is self._callbacks and connection.savepoint_ids == self._savepoints
 
 
+class CommitCheck:
+    """Surrounds a job, batch or call with its hooks, in `with` or `async with`.
+
+    Async code writes on the one thread of `sync_to_async`. An open write there may belong to a call that the work has
+    given up on, and that will still commit. So the check takes its turn on that thread, and passes if it stays busy.
+
+    Raises:
+        LeftUncommitted: The work has returned, and some of its writes are neither committed nor rolled back.
+    """
+
+    def __enter__(self) -> None:
+        listen()
+        self._written: dict[Any, object] = {}  # by connection, the transaction of the latest write
+        self._outer = _check.get()
+        _check.set(self)
+
+    def __exit__(self, kind: object, *details: object) -> None:
+        if self._end() and kind is None:
+            self._check_this_thread()
+            with suppress(TimeoutError):
+                SyncToAsync.single_thread_executor.submit(self._check_this_thread).result(SHARED_THREAD_WAIT_S)
+
+    async def __aenter__(self) -> None:
+        self.__enter__()
+
+    async def __aexit__(self, kind: object, *details: object) -> None:
+        if self._end() and kind is None:
+            checked = asyncio.wrap_future(SyncToAsync.single_thread_executor.submit(self._check_this_thread))
+            with suppress(TimeoutError):
+                await asyncio.wait_for(checked, SHARED_THREAD_WAIT_S)
+
+    def note(self, connection: Any, statement: object) -> None:
+        """Note a statement that has run in a transaction."""
+        if not self._has_written(connection) and may_write(statement):
+            self._written[connection] = _transaction_of(connection)
+
+    def _has_written(self, connection: Any) -> bool:
+        return connection in self._written and self._written[connection] is _transaction_of(connection)
+
+    def _end(self) -> bool:
+        """Stop recording, and return whether a write may be open."""
+        _check.set(self._outer)
+        return any(map(self._has_written, list(self._written)))
+
+    def _check_this_thread(self) -> None:
+        for connection in connections.all(initialized_only=True):
+            if not self._has_written(connection) or is_kept(connection):
+                continue
+            transactions = driver_writes.watch([connection.connection], has_begun=True)
+            if connection.in_atomic_block or any(map(driver_writes.has_written, transactions)):
+                raise LeftUncommitted(
+                    f"the function has returned inside a transaction of Django on the database {connection.alias!r}, "
+                    "so its writes are not committed. Leave each `atomic` block before the return, and before a "
+                    "generator's `yield`; without autocommit, call `transaction.commit()`"
+                )
+
+
+def _transaction_of(connection: Any) -> object:
+    """Return the outermost `atomic` block, or else the mode of autocommit."""
+    return next(iter(connection.atomic_blocks), connection.autocommit)
+
+
 def listen() -> None:
     """Watch the connections of this thread, and all that are opened from now on. Calling it again does no harm."""
     connection_created.connect(_watch)
@@ -66,15 +137,18 @@ def _execute(execute: Callable[..., object], sql: object, params: object, many: 
             _aborted.add(context["connection"])
         raise
     _aborted.discard(context["connection"])
-    block = running_block()
-    if block is not None:
-        _record(block, context["connection"], sql)
+    _record(context["connection"], sql)
     return result
 
 
-def _record(block: Block, connection: Any, statement: object) -> None:
+def _record(connection: Any, statement: object) -> None:
     """Add a write to the block for a statement that may have written in a transaction, unless its last covers it."""
     if connection.autocommit and not connection.in_atomic_block:
+        return
+    if (check := _check.get()) is not None:
+        check.note(connection, statement)
+    block = running_block()
+    if block is None:
         return
     last = block.last_write()
     if (isinstance(last, DjangoWrite) and last.covers(connection)) or not may_write(statement):
@@ -82,4 +156,4 @@ def _record(block: Block, connection: Any, statement: object) -> None:
     if connection.in_atomic_block and connection.commit_on_exit:
         block.add(DjangoWrite(connection))
     else:  # the program has turned autocommit off, and calls `commit` itself
-        block.unwatched.add(connection.alias)
+        block.unwatched.add(connection)

@@ -22,20 +22,20 @@ _unanswered: Final[weakref.WeakKeyDictionary[Any, weakref.WeakSet[PostgresTransa
 class SqliteTransaction:
     """Create one before a call, and ask it afterwards."""
 
-    def __init__(self, connection: Any) -> None:
-        self._connection = connection
-        self._changes = connection.total_changes
+    def __init__(self, connection: Any, has_begun: bool) -> None:
+        self.connection = connection
+        self._changes = None if has_begun else connection.total_changes
         self._savepoint = f"zcluster_{next(_numbers)}"
 
     def has_written(self) -> bool:
-        if self._connection.total_changes == self._changes or not self._is_writing():
+        if self.connection.total_changes == self._changes or not self._is_writing():
             return False
-        self._connection.execute(f"savepoint {self._savepoint}")
+        self.connection.execute(f"savepoint {self._savepoint}")
         return True
 
     def _is_writing(self) -> bool:
         """With `autocommit=False`, a transaction is always open. SQLite refuses a backup only during a write."""
-        if not self._connection.in_transaction:
+        if not self.connection.in_transaction:
             return False
         statuses: list[int] = []
 
@@ -45,35 +45,35 @@ class SqliteTransaction:
 
         sqlite3 = sys.modules["sqlite3"]
         with closing(sqlite3.connect(":memory:")) as copy, suppress(InterruptedError):
-            self._connection.backup(copy, pages=1, progress=stop)
+            self.connection.backup(copy, pages=1, progress=stop)
         return statuses[0] in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
 
     def is_open(self) -> bool:
         """This also removes the later marks, so ask the newest first, and only once."""
-        self._connection.execute(f"release {self._savepoint}")
+        self.connection.execute(f"release {self._savepoint}")
         return True
 
     def roll_back(self) -> None:
-        if self._connection.autocommit is True:  # `rollback` then does nothing
-            self._connection.execute("rollback")
-        self._connection.rollback()
+        if self.connection.autocommit is True:  # `rollback` then does nothing
+            self.connection.execute("rollback")
+        self.connection.rollback()
 
 
 class PostgresTransaction:
     """Like `SqliteTransaction`. Any call counts as a write in a transaction that has written."""
 
-    def __init__(self, connection: Any) -> None:
-        self._connection = connection
+    def __init__(self, connection: Any, has_begun: bool) -> None:
+        self.connection = connection
         self._id: object = None
 
     def has_written(self) -> bool:
         """While the connection is busy with another call's query, the end of that call answers for both."""
-        waiting = _unanswered.setdefault(self._connection, weakref.WeakSet())
+        waiting = _unanswered.setdefault(self.connection, weakref.WeakSet())
         waiting.add(self)
-        if self._connection.info.transaction_status == _ACTIVE:
+        if self.connection.info.transaction_status == _ACTIVE:
             return True
         transaction_id = self._query(_TRANSACTION_ID)
-        for one in _unanswered.pop(self._connection):
+        for one in _unanswered.pop(self.connection):
             one._id = transaction_id
         return transaction_id is not None
 
@@ -85,7 +85,7 @@ class PostgresTransaction:
 
     def _query(self, statement: str) -> object:
         """Return the one value of a query; None outside a transaction."""
-        connection = self._connection
+        connection = self.connection
         if connection.info.transaction_status != _IN_TRANSACTION:
             return None
         if hasattr(connection, "pgconn"):  # this also serves an async connection
@@ -103,8 +103,8 @@ _DRIVERS: Final = (
 )
 
 
-def watch(values: Iterable[object]) -> list[DriverTransaction]:
-    """Begin to watch the connections and cursors among some values."""
+def watch(values: Iterable[object], *, has_begun: bool = False) -> list[DriverTransaction]:
+    """Begin to watch the connections and cursors among some values. With `has_begun`, earlier writes count too."""
     values = list(values)
     found: list[DriverTransaction] = []
     for name, connections, cursors, transaction in _DRIVERS:
@@ -113,9 +113,9 @@ def watch(values: Iterable[object]) -> list[DriverTransaction]:
         for value in values:
             with suppress(Exception):  # it is closed, or belongs to another thread
                 if _is_one_of(value, module, connections):
-                    found.append(transaction(value))
+                    found.append(transaction(value, has_begun))
                 elif _is_one_of(value, module, cursors):
-                    found.append(transaction(getattr(value, "connection", None)))
+                    found.append(transaction(getattr(value, "connection", None), has_begun))
     return found
 
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from typing import TYPE_CHECKING
 
 from zcluster.jobs.databases.connections import uses_django
 from zcluster.jobs.databases.writes import Block, innermost_block, running_block
+
+if TYPE_CHECKING:
+    from zcluster.jobs.databases.django_writes import CommitCheck
 
 
 def _uses_sqlalchemy() -> bool:
@@ -25,6 +29,15 @@ def listen() -> None:
         from zcluster.jobs.databases import sqlalchemy_writes
 
         sqlalchemy_writes.listen()
+
+
+def commit_check() -> CommitCheck | nullcontext[None]:
+    """Return a context that fails a job, batch or call if it returns without committing its writes in Django."""
+    if not uses_django():
+        return nullcontext()
+    from zcluster.jobs.databases.django_writes import CommitCheck
+
+    return CommitCheck()
 
 
 @contextmanager

@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Final
+from typing import Any, Final
+
+from zcluster.errors import Conflict
 
 _COMMENTS_AND_TEXTS: Final = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'""", re.DOTALL)
 _QUOTED_NAMES: Final = re.compile(r'"[^"]*"|`[^`]*`')
@@ -13,6 +15,10 @@ _FIRST_WORD: Final = re.compile(r"[\s(]*(\w*)")
 _HARMLESS: Final = frozenset({"begin", "lock", "pragma", "release", "rollback", "savepoint", "set", "show", "start"})
 _CHANGE: Final = re.compile(r"\b(into|delete|merge)\b|(?<!for )(?<!key )\bupdate\b")
 _FROM_TABLE: Final = re.compile(r"\bfrom [( ]*[\w.]+(?![\w.]| ?\()")
+
+
+class LeftUncommitted(Conflict):
+    """A job, step, batch or call has returned although its SQL writes were not committed."""
 
 
 def may_write(statement: object) -> bool:
@@ -79,13 +85,13 @@ class Block:
 
     Attributes:
         writes: in the order of their first statements. Once the block has ended, only those that were open then.
-        unwatched: the names of the databases that it has changed in transactions whose commit cannot be observed.
+        unwatched: the connections of Django on which it has written with autocommit turned off. They report no commit.
     """
 
     def __init__(self, outer: Block | None) -> None:
         self.outer = outer
         self.writes: list[Write] = []
-        self.unwatched: set[str] = set()
+        self.unwatched: set[Any] = set()
         self.has_ended = False
 
     def add(self, write: Write) -> None:

@@ -28,7 +28,6 @@ from zcluster.base import tracing
 from zcluster.base.raising import origins
 from zcluster.coordination import values as pickles
 from zcluster.errors import Conflict, TooLarge, WrongType
-from zcluster.jobs.databases import driver_writes
 from zcluster.jobs.databases.watching import watch_writes
 from zcluster.jobs.databases.writes import Block
 from zcluster.jobs.model import records
@@ -40,7 +39,7 @@ from zcluster.jobs.workflow.caught import Scope, next_order
 from zcluster.jobs.workflow.journal import ENDINGS, LOGGER, enclosing_step, reading, setting, step_write
 from zcluster.jobs.workflow.run_state import RunState
 from zcluster.jobs.workflow.successes import Success, success_of
-from zcluster.jobs.workflow.uncommitted import UncommittedSteps
+from zcluster.jobs.workflow.uncommitted import UncommittedSteps, transactions_without_autocommit
 
 FAILURE_HEADER_BYTES: Final = records.STEP_HEADER_BYTES + len("failure")
 
@@ -276,10 +275,11 @@ class StepCall(Call):
         self.journal.fallbacks.warn_if_replaced(self.name)
         spans = tracing.active()
         span = nullcontext() if spans is None else spans.step(self.name, self.function)
-        transactions = driver_writes.watch((*self.function.args, *self.function.keywords.values()))
-        with span, self.attempting(), watch_writes() as self._block:
-            yield
-        self.uncommitted.note_drivers(self.name, transactions)
+        arguments = (*self.function.args, *self.function.keywords.values())
+        with self.uncommitted.calling(self.name, arguments) as transactions:
+            with span, self.attempting(), watch_writes() as self._block:
+                yield
+            transactions += transactions_without_autocommit(self.name, self._block)
 
     def store(self, result: object) -> None:
         """Store the function's result, once its SQL writes are committed."""

@@ -4,14 +4,15 @@ A step that has written inside a transaction which outlasts it does not count as
 transaction commits, so that a rollback, by an exception or a crash, lets the step run again. A wait usually rolls the
 transaction back too, and would repeat the step on every waking. That fails the job, with advice.
 
-A plain driver reports no commit, so its step is stored at once. If its transaction is still open at a wait, that is
-rolled back, the step is deleted, and the job fails likewise. Only a connection among the step's arguments is seen.
+A plain driver reports no commit, and neither does Django with autocommit turned off. There, a step that returns with
+uncommitted writes is rolled back, and the job halts. Of a driver's connections, only the step's arguments are seen.
+Steps that use one connection side by side are judged when the last of them ends, and the stored ones are then deleted.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -19,7 +20,7 @@ from typing import Final, NamedTuple
 from zcluster.errors import Conflict
 from zcluster.jobs.databases import driver_writes, watching
 from zcluster.jobs.databases.driver_writes import DriverTransaction
-from zcluster.jobs.databases.writes import Block
+from zcluster.jobs.databases.writes import Block, LeftUncommitted
 from zcluster.jobs.databases.writes import Write as SqlWrite
 from zcluster.jobs.model.transitions import Write
 from zcluster.jobs.values import NONE
@@ -51,20 +52,14 @@ class UncommittedSteps:
         self._journal = journal
         self._steps: dict[str, Step] = {}
         self._open_at_wait: list[str] = []
-        self._of_drivers: list[tuple[str, DriverTransaction]] = []
+        self._in_use: list[tuple[str, DriverTransaction]] = []  # by the steps that are being called
+        self._of_drivers: list[tuple[str, DriverTransaction]] = []  # of the steps that have returned with open writes
         self._taken_back: list[str] = []
         self._repeats: dict[str, int] = {}
         self._lock = threading.Lock()  # steps and commits may come from several threads
 
     def store(self, name: str, record: Write, block: Block) -> None:
         """Store a step's result, now or after the commit of what it has written in `block`."""
-        if block.unwatched:
-            LOGGER.warning(
-                "step %r counts as done, but has written to the database %s with autocommit turned off. "
-                "Unless the step has committed, a rollback loses its rows; use transaction.atomic instead",
-                name,
-                ", ".join(sorted(block.unwatched)),
-            )
         with self._lock:
             sql_writes = {write for write in block.writes if not write.is_committed}
             if sql_writes:
@@ -74,9 +69,52 @@ class UncommittedSteps:
                 return
         self._journal.commit_effect(record)
 
-    def note_drivers(self, name: str, transactions: list[DriverTransaction]) -> None:
-        """Note the transactions of plain drivers that a step has returned from, and has not committed."""
-        self._of_drivers += [(name, one) for one in transactions if driver_writes.has_written(one)]
+    @contextmanager
+    def calling(self, name: str, arguments: Iterable[object]) -> Iterator[list[DriverTransaction]]:
+        """Surround a step's call, and halt the job if it leaves a driver's writes uncommitted. Yield those to check."""
+        transactions = driver_writes.watch(arguments)
+        in_use = [(name, one) for one in transactions]
+        with self._lock:
+            self._in_use += in_use
+        try:
+            yield transactions
+            written = [(name, one) for one in transactions if driver_writes.has_written(one)]
+            with self._lock:
+                self._of_drivers += written
+        finally:
+            with self._lock:
+                self._in_use = [entry for entry in self._in_use if entry not in in_use]
+            if self._of_drivers:
+                self._refuse_open_writes(name, transactions)
+
+    def _refuse_open_writes(self, name: str, transactions: list[DriverTransaction]) -> None:
+        """Judge the connections of a step that has ended, except those that a step beside it still uses."""
+        chain = self._with_enclosing(name)
+        with self._lock:
+            busy = [one.connection for step, one in self._in_use if step not in chain]
+            free = [one.connection for one in transactions if one.connection not in busy]
+            due = [(step, one) for step, one in self._of_drivers if one.connection in free]
+            self._of_drivers = [entry for entry in self._of_drivers if entry not in due]
+        still_open = [(step, one) for step, one in reversed(due) if driver_writes.is_open(one)]
+        if not still_open:
+            return
+        for _, transaction in still_open:
+            with suppress(Exception):  # or else a `finally` could commit the rows, and the retry repeat them
+                transaction.roll_back()
+        names = sorted({step for step, _ in still_open})
+        self._taken_back += names
+        refusal = LeftUncommitted(
+            f"the SQL transaction was still open at the end of {_listed(names)}, so a later rollback would have lost "
+            "the rows of a done step. It is rolled back. Begin and commit the transaction inside the step; then "
+            "deploy, and retry the job"
+        )
+        self._journal.halt(refusal, Unfit)
+
+    def _with_enclosing(self, name: str) -> list[str]:
+        names = [name]
+        while outer := self._journal.enclosures.get(names[-1]):
+            names.append(outer)
+        return names
 
     def _on_commit(self, name: str, step: Step, write: SqlWrite) -> None:
         """Note that one SQL write of a step is committed. After its last one, store the step."""
@@ -112,28 +150,13 @@ class UncommittedSteps:
         """Note that the run is about to end in order to wait."""
         with self._lock:
             self._open_at_wait = [name for name, step in self._steps.items() if not step.is_rolled_back()]
-            watched, self._of_drivers = self._of_drivers, []
-        still_open = [(name, one) for name, one in reversed(watched) if driver_writes.is_open(one)]
-        for name, _ in still_open:
-            self._take_back(name)
-        for _, transaction in still_open:
-            with suppress(Exception):  # the step must not count as done after all, as by a `finally` that commits
-                transaction.roll_back()
 
     def _take_back(self, name: str) -> None:
-        """Delete a stored step, and the steps around it."""
-        journal, data = self._journal, self._journal.data
-        self._taken_back.insert(0, name)
-
-        def delete(step: str) -> None:
-            transaction = journal.transaction()
-            for key in (data.steps + step, f"{data.outcomes}exact {step}", f"{data.outcomes}call {step}"):
-                transaction.delete(key)
-            transaction.commit()
-
-        while name:
-            patiently(partial(delete, name))
-            name = journal.enclosures.get(name, "")
+        """Delete a step, if it is stored."""
+        data, transaction = self._journal.data, self._journal.transaction()
+        for key in (data.steps + name, f"{data.outcomes}exact {name}", f"{data.outcomes}call {name}"):
+            transaction.delete(key)
+        transaction.commit()
 
     @contextmanager
     def checking(self) -> Iterator[None]:
@@ -157,8 +180,9 @@ class UncommittedSteps:
         `error` is an ordinary exception.
         """
         self._of_drivers.clear()  # a connection that the job has dropped must close now, and free its locks
-        if self._taken_back and isinstance(self._journal.ending, Suspend):
-            self._journal.ending = Unfit(self._refusal(self._taken_back, error))
+        for name in self._taken_back:  # only now, because another thread may have been storing it
+            for step in self._with_enclosing(name):
+                patiently(partial(self._take_back, step))
         if not self._steps:
             return
         with self._lock:
@@ -186,6 +210,21 @@ class UncommittedSteps:
         self._journal.final_error = refusal
         refusal.__cause__ = wait  # its traceback shows the line that waits
         return refusal
+
+
+def transactions_without_autocommit(name: str, block: Block) -> list[DriverTransaction]:
+    """Return the drivers' transactions in which a step has written through Django, with autocommit turned off."""
+    found = []
+    for connection in block.unwatched:
+        found += driver_writes.watch([connection.connection], has_begun=True)
+        if connection.vendor not in ("postgresql", "sqlite"):
+            LOGGER.warning(
+                "step %r counts as done, but has written to the database %s with autocommit turned off. "
+                "Unless the step has committed, a rollback loses its rows; use transaction.atomic instead",
+                name,
+                connection.alias,
+            )
+    return found
 
 
 def _listed(names: list[str]) -> str:
