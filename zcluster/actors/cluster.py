@@ -13,6 +13,7 @@ from zcluster.actors.pickling import dump_arguments
 from zcluster.client.shield import shielded
 from zcluster.config import ClusterSpec, load_spec
 from zcluster.errors import ActorDied, NotRunning, NotSupported, WrongType
+from zcluster.system import fence
 from zcluster.tasks.actor_hosting.files import ActorFiles
 from zcluster.tasks.actor_hosting.records import ActorRecord
 from zcluster.tasks.client.backend import TaskBackend
@@ -47,6 +48,7 @@ class ClusterRef:
 
     @shielded
     def call(self, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ActorFuture[Any]:
+        fence.recheck(self.directory)
         call: CallFuture[Any] = CallFuture(method, dump_arguments(method, args, kwargs), self._retries, keeps=self)
         process_links().submit(self.spec or self.find_cluster(), self.id, call)
         return call
