@@ -21,7 +21,7 @@ assert eval(sys.argv[3], {"zcluster": sys.modules["zcluster"]}) is first  # as a
     [
         "files zcluster.shipping.pickling.plain zcluster.tasks.shipping.pickling.plain",
         "files zcluster.adapters.systems zcluster.connecting.systems",
-        "snapshot zcluster.connecting.shared zcluster.adapters.shared",
+        "snapshot zcluster.adapters.shared zcluster.connecting.shared",
         "files zcluster.status.replies zcluster.admin.status.replies",
         "snapshot zcluster.tasks.shipping.script zcluster.shipping.script",
         "snapshot zcluster.shipping.pickling.plain zcluster.tasks.shipping.pickling.plain",

@@ -36,8 +36,7 @@ def library(tmp_path: Path) -> Path:
     """A directory with the few modules that keeping a release needs, and `zcluster.sample`."""
     source = Path(zcluster.__file__).parent
     package = tmp_path / "zcluster"
-    for name in ("guest", "release", "platform"):
-        shutil.copytree(source / name, package / name)
+    shutil.copytree(source / "host", package / "host")
     for name in ("__init__.py", "errors.py"):
         shutil.copy(source / name, package)
     (package / "sample.py").write_text("RELEASE = 'kept'")

@@ -266,6 +266,7 @@ def test_a_dropped_pool_ends_after_its_last_call(run):
 
 
 @pytest.mark.medium(only=["fork"])
+@pytest.mark.medium(only=["fork"])
 def test_a_pool_does_not_keep_the_one_before_it(run):
     assert not run("""
         earlier = []

@@ -46,6 +46,11 @@ def lonely(task):
 """
 
 
+class DiskAtOnce:
+    def start(self, job: Callable[[], object]) -> None:
+        job()
+
+
 class Router(Bench):
     """Two workers and a client."""
 
@@ -54,7 +59,7 @@ class Router(Bench):
         spec = directory.create("c", make_settings(balance=policy))
         self.spec = msgspec.structs.replace(spec, balance_paths=(str(place),))
         self.reactor = Reactor()
-        self.policy = UserPolicy(self.spec, self.d, self.reactor)
+        self.policy = UserPolicy(self.spec, self.d, self.reactor, DiskAtOnce())
         self.client()
         self.worker(1)
         self.worker(2)

@@ -414,9 +414,8 @@ def _import_parts(imports_script: bool) -> None:
     if imports_script:
         return
     import_module("zcluster.tasks.shipping.untracked")
-    import_module(
-        "zcluster.tasks.shipping.pickling.multiprocessing"
-    )  # every other pool needs this module and cloudpickle
+    # Every other pool needs this module and cloudpickle.
+    import_module("zcluster.tasks.shipping.pickling.multiprocessing")
     import_module("cloudpickle")
     # Otherwise each fork of the program would have to import these modules.
     import_module("zcluster.tasks.worker.zygote").import_for_runners()

@@ -31,6 +31,6 @@ def is_shared(code: Iterable[Any]) -> bool:
 
 def _is_for_sharing(code: Any) -> bool:
     module = str(code.__module__)
-    if module in ("multiprocessing.pool", "multiprocessing.context"):
+    if module in ("multiprocessing.pool", "multiprocessing.context") or module.startswith("zcluster.multiprocessing._"):
         return False
     return "multiprocessing" in module.split(".") or code is arrays.open_mapped
