@@ -292,6 +292,7 @@ BY_IDENTITY = [
 BY_NAME = {
     **dict.fromkeys(["Security", "outsiders", "log_streams", "shared_files"], Absent()),
     **dict.fromkeys(["exit_with_owner", "find_successor", "notify", "prepare_client", "remove_abandoned"], nothing),
+    "listening_clients": lambda sockets: set(),
     **dict.fromkeys(["serve_authentication", "share", "show_name", "why_silent"], nothing),
     "AdaptiveSpin": lambda: SimpleNamespace(poll=lambda poller, left_ns, now: poller.poll(left_ns / SECOND)),
     "Admission": Absent,
