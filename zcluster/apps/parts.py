@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from zcluster.tasks.shipping.program import Program
 
     class PartClient(JobClient, Protocol):
-        """What a part uses of a `Client`."""
+        """The members of a `Client` that a part uses."""
 
         @property
         def actor_backend(self) -> ActorBackend: ...

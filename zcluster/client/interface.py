@@ -1,4 +1,4 @@
-"""What the layers below `zcluster.api` may use of a client. Only annotations name these protocols."""
+"""Protocols of a client, for the annotations of the layers below `zcluster.api`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What zcluster runs on: the kernel, and the interpreter of a user's program.
+"""The kernel, and the interpreter of a user's program.
 
 Each package imports only those listed above it:
 

@@ -1,4 +1,4 @@
-"""What jobs, services and consumers use of a `Client`. Only annotations name this protocol."""
+"""The protocol of a `Client`, for the annotations of jobs, services and consumers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the blocking waits and those of a branch need to know of a message or a child's end."""
+"""The protocol of an awaited message or child's end, which blocking waits and those of a branch share."""
 
 from __future__ import annotations
 
