@@ -7,6 +7,10 @@ name in the running script, if there is one, as `pickle` would. The names of clo
 
 A stored class or function includes bytecode, which crashes other versions of Python. `stamped` puts the version after
 the pickle's end, where `pickle.loads` ignores it.
+
+A client or a handle names its cluster by its directory, but the data may be restored, copied or moved elsewhere. So a
+pickle that names its *home*, the cluster that stores it, begins with that directory, which `pickle.loads` ignores too.
+`load` then puts the reader's home in its place. Handles of other clusters stay as they are.
 """
 
 from __future__ import annotations
@@ -33,13 +37,31 @@ _MAKE_FUNCTION: Final = "_make_function"
 _FILL_FUNCTION: Final = "_function_setstate"
 _MAKE_BUILTIN_TYPE: Final = "_builtin_type"
 _STAMP: Final = b" Python %d.%d" % sys.version_info[:2]
+_HOME: Final = pickle.PROTO + b"\5" + pickle.NONE + pickle.POP + pickle.BINBYTES
+"""Begins a pickle that names its home. No pickler writes this. The directory's length, the directory and POP follow."""
+_TAKE_DIRECTORY: Final = {
+    ("zcluster.actors.cluster", "ClusterRef"),
+    ("zcluster.adapters.shared", "_reconnect"),
+    ("zcluster.adapters.systems", "running_cluster"),
+    ("zcluster.jobs.calls.single_job", "Handle"),
+    ("zcluster.services.cluster", "ClusterServices"),
+}
+"""The functions and classes that a pickle calls with a cluster's directory."""
 
 
-def dump(value: object, what: str = "", *, without: type | None = None) -> bytes:
+def home_of(client: Any) -> str:
+    """Return the directory of the cluster through which a client reaches its store, or "" if there is none."""
+    systems = getattr(client, "systems", None)
+    spec = systems and (systems.store.spec or systems.tasks.spec)
+    return spec.directory if spec else ""
+
+
+def dump(value: object, what: str = "", *, without: type | None = None, home: str = "") -> bytes:
     """Pickle a value.
 
     Args:
         without: A class that is neither stored nor named. `load` is given the class to use in its place.
+        home: See `home_of`.
 
     Raises:
         Unpicklable: The value cannot be pickled. The message calls the value `what`.
@@ -49,12 +71,26 @@ def dump(value: object, what: str = "", *, without: type | None = None) -> bytes
         return (given_class, ()) if part is without else NotImplemented
 
     try:
-        return dump_with_code(value, leave_out)
+        return _with_home(dump_with_code(value, leave_out), home)
     except Exception as error:
         with suppress(Exception):  # a class that cannot be copied can still be named
-            return dump_by_name(value, leave_out)
+            return _with_home(dump_by_name(value, leave_out), home)
         what = what or f"a value of a Dict (a {type(value).__name__})"
         raise Unpicklable(f"{what} cannot be pickled: {error}") from error
+
+
+def _with_home(data: bytes, home: str) -> bytes:
+    directory = home.encode(errors="surrogatepass")  # as pickle encodes it
+    if not home or directory not in data:
+        return data
+    return _HOME + len(directory).to_bytes(4, "little") + directory + pickle.POP + data[2:]
+
+
+def _stored_home(data: bytes) -> str:
+    if not data.startswith(_HOME):
+        return ""
+    start = len(_HOME) + 4
+    return data[start : start + int.from_bytes(data[len(_HOME) : start], "little")].decode(errors="surrogatepass")
 
 
 def stamped(data: bytes) -> bytes:
@@ -62,18 +98,18 @@ def stamped(data: bytes) -> bytes:
     return data + _STAMP if _MAKE_FUNCTION.encode() in data else data
 
 
-def load(data: bytes, given: type | None = None) -> Any:
+def load(data: bytes, given: type | None = None, *, home: str = "") -> Any:
     """Unpickle a stored value, using the running script's own classes. `given` is the class that `dump` left out."""
     if pickle.STACK_GLOBAL not in data:  # no class is named, so the faster plain loader will do
         return pickle.loads(data)
     if not data.endswith((pickle.STOP, _STAMP)):
-        return _OtherPythonUnpickler(data, given).load()
+        return _OtherPythonUnpickler(data, given, home).load()
     try:
-        return _Unpickler(data, given).load()
+        return _Unpickler(data, given, home).load()
     except AttributeError, ImportError:
         if data.endswith(pickle.STOP):  # it has no stamp, so it may come from any version
             with suppress(pickle.UnpicklingError):
-                return _OtherPythonUnpickler(data, given).load()
+                return _OtherPythonUnpickler(data, given, home).load()
         raise
 
 
@@ -83,9 +119,11 @@ def given_class() -> type:
 
 
 class _Unpickler(pickle.Unpickler):
-    def __init__(self, data: bytes, given: type | None) -> None:
+    def __init__(self, data: bytes, given: type | None, home: str) -> None:
         super().__init__(io.BytesIO(data))
         self._given = given
+        self._home = home
+        self._stored_home = _stored_home(data) if home else ""
         self._own_classes: list[type] = []
 
     def find_class(self, module: str, name: str) -> Any:
@@ -94,7 +132,12 @@ class _Unpickler(pickle.Unpickler):
             return lambda: given
         if module.partition(".")[0] == "cloudpickle" and name in _REPLACEMENTS:
             return partial(_REPLACEMENTS[name], self._own_classes, target)
+        if self._stored_home and (module, name) in _TAKE_DIRECTORY:
+            return partial(self._call_at_home, target)
         return target
+
+    def _call_at_home(self, target: Callable[..., Any], *arguments: object) -> Any:
+        return target(*(self._home if argument == self._stored_home else argument for argument in arguments))
 
 
 class _Unused:
@@ -113,8 +156,8 @@ class _Unused:
 class _OtherPythonUnpickler(_Unpickler):
     """Skips the bodies of the script's own classes, and refuses all other bytecode."""
 
-    def __init__(self, data: bytes, given: type | None) -> None:
-        super().__init__(data, given)
+    def __init__(self, data: bytes, given: type | None, home: str) -> None:
+        super().__init__(data, given, home)
         self._filled = 0
         self._python = "another Python" if data.endswith(pickle.STOP) else data[data.rindex(b"Python") :].decode()
 

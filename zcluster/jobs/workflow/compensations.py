@@ -51,7 +51,7 @@ class CompensationFailed(Error):
     """A compensation has raised an exception, which is the cause of this one."""
 
 
-def encode(name: str, call: partial[Any]) -> bytes:
+def encode(name: str, call: partial[Any], home: str = "") -> bytes:
     """Return the pickle of a compensation's call.
 
     Raises:
@@ -67,7 +67,7 @@ def encode(name: str, call: partial[Any]) -> bytes:
         except TypeError as error:
             raise WrongType(f"the compensation {name!r} cannot be called with these arguments: {error}") from None
     try:
-        return pickles.stamped(pickles.dump(call, f"the compensation {name!r}"))
+        return pickles.stamped(pickles.dump(call, f"the compensation {name!r}", home=home))
     except Unpicklable as error:
         raise WrongType(
             f"{error}. Pass a function of a module and plain arguments such as ids, and no lambda that uses `run`"
@@ -135,10 +135,11 @@ class Registrations:
                 self._names.add(name)
                 if any(compensation.epoch == journal.epoch for compensation in earlier):
                     return
+            home = pickles.home_of(journal.connect())
             try:
-                new = Compensation(name, step, journal.epoch, encode(name, call))
+                new = Compensation(name, step, journal.epoch, encode(name, call, home))
                 is_replayed = not step and latest_step_at <= self._stored_at.get(name, 0)
-                if not any(_is_same(one.call, new.call, is_replayed=is_replayed) for one in earlier):
+                if not any(_is_same(one.call, new.call, home, is_replayed=is_replayed) for one in earlier):
                     self._store(new)
                     earlier.append(new)
             except (WrongType, TooLarge) as error:
@@ -169,7 +170,7 @@ class Registrations:
             )
 
 
-def _is_same(earlier: bytes, new: bytes, *, is_replayed: bool) -> bool:
+def _is_same(earlier: bytes, new: bytes, home: str, *, is_replayed: bool) -> bool:
     """Return whether two stored calls are one compensation. In doubt they are not, so that none is lost.
 
     Args:
@@ -179,10 +180,10 @@ def _is_same(earlier: bytes, new: bytes, *, is_replayed: bool) -> bool:
     if earlier == new:
         return True
     try:
-        first, second = pickles.load(earlier), pickles.load(new)
-        if is_replayed:
-            return _are_alike(_passed_values(first), _passed_values(second))
-        return pickles.dump(first) == pickles.dump(second)
+        first, second = pickles.load(earlier, home=home), pickles.load(new)
+        if pickles.dump(first) == pickles.dump(second):  # they may have differed only in their home
+            return True
+        return is_replayed and _are_alike(_passed_values(first), _passed_values(second))
     except Exception:
         return False
 
@@ -251,7 +252,7 @@ def run_all(journal: Journal) -> None:
     """
     for number, compensation in _remaining(journal):
         with _calling(journal, number, compensation):
-            result = pickles.load(compensation.call)()
+            result = pickles.load(compensation.call, home=pickles.home_of(journal.connect()))()
             if inspect.iscoroutine(result):
                 event_loop.run(result)
 
@@ -260,7 +261,7 @@ async def await_all(journal: Journal) -> None:
     """Like `run_all`, on the running loop."""
     for number, compensation in _remaining(journal):
         with _calling(journal, number, compensation):
-            result = pickles.load(compensation.call)()
+            result = pickles.load(compensation.call, home=pickles.home_of(journal.connect()))()
             if inspect.isawaitable(result):
                 await result
 
