@@ -26,7 +26,7 @@ DATA = {"bench/00000001": b"mine", f"{PREFIX}notes": b"mine too"}
 
 @pytest.fixture(scope="module")
 def own(tmp_path_factory: pytest.TempPathFactory) -> Iterator[zcluster.LocalCluster]:
-    with zcluster.LocalCluster(nodes=1, workers=0, data_dir=tmp_path_factory.mktemp("own") / "c") as cluster:
+    with zcluster.LocalCluster(nodes=1, workers=1, data_dir=tmp_path_factory.mktemp("own") / "c") as cluster:
         with cluster.connect() as client:
             for key, value in DATA.items():
                 client.kv.put(key, value)
@@ -69,12 +69,14 @@ client, handle = zcluster.connect(), Cluster(OWN)
 client.kv.get("connected at import")
 shop = client.service("Shop")
 shop.buy().cancel()
+cart = client.actor(list)
 
 @pytest.mark.parametrize("use", [
     lambda: client.kv.put("k", b""),
     lambda: client.options(retries=1).submit(print),
     lambda: asyncio.run(put()),
     lambda: shop.buy(),
+    lambda: cart.append(1),
     lambda: zcluster.connect(OWN),
     lambda: handle.kill("n1"),
     lambda: handle.down(purge=True),
@@ -124,7 +126,7 @@ def test_tests_with_our_fixtures_cannot_reach_it(own: zcluster.LocalCluster, tmp
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--rootdir", str(tmp_path)]
     environment = os.environ | {"ZCLUSTER_NAME": str(own.directory)}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-    assert "14 passed" in done.stdout, done.stdout
+    assert "15 passed" in done.stdout, done.stdout
     assert "was opened while the tests were being imported" in done.stdout
     with own.connect() as client:
         assert client.kv.list() == DATA
