@@ -22,6 +22,7 @@ assert eval(sys.argv[3], {"zcluster": sys.modules["zcluster"]}) is first  # as a
         "files zcluster.shipping.pickling.plain zcluster.tasks.shipping.pickling.plain",
         "files zcluster.adapters.systems zcluster.connecting.systems",
         "snapshot zcluster.adapters.shared zcluster.connecting.shared",
+        "files zcluster.transport.cached_reads.reader zcluster.cached_reads.reader",
         "files zcluster.status.replies zcluster.admin.status.replies",
         "snapshot zcluster.tasks.shipping.script zcluster.shipping.script",
         "snapshot zcluster.shipping.pickling.plain zcluster.tasks.shipping.pickling.plain",

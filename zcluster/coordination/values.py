@@ -43,6 +43,7 @@ _TAKE_DIRECTORY: Final = {
     ("zcluster.actors.cluster", "ClusterRef"),
     ("zcluster.adapters.shared", "_reconnect"),
     ("zcluster.adapters.systems", "running_cluster"),
+    ("zcluster.client.kv.cluster", "_reopen"),
     ("zcluster.jobs.calls.single_job", "Handle"),
     ("zcluster.services.cluster", "ClusterServices"),
 }

@@ -31,14 +31,19 @@ def book():
 
 def handles(client):
     job = client.jobs.options(id="payment").enqueue("shop:pay")
-    return {"client": client, "stream": client.stream("orders"), "job": job, "service": client.service("Shop")}
+    for _ in range(3):
+        client.kv.get("written", consistency="cached")  # its copy must not be stored with `kv`
+    parts = {"kv": client.kv, "jobs": client.jobs.options(id="payment"), "service": client.service("Shop")}
+    return {"client": client, "stream": client.stream("orders"), "job": job, **parts}
 
 
 def assert_lead_to(stored, client):
-    stored["client"].kv.put("written", b"1")
+    stored["client"].kv.increment("written")
+    stored["kv"].increment("written")
     stored["stream"].append(b"order")
-    assert client.kv.get("written") == b"1" and client.stream("orders").info().end == 1
-    assert stored["job"] == client.jobs.options(id="payment").enqueue("shop:pay")
+    assert stored["kv"].get("written", consistency="cached") == b"2"
+    assert client.kv.get("written") == b"2" and client.stream("orders").info().end == 1
+    assert stored["job"] == stored["jobs"].enqueue("shop:pay") == client.jobs.options(id="payment").enqueue("shop:pay")
     assert stored["service"].__service__.backend == client.service("Shop").__service__.backend
 
 
@@ -68,8 +73,9 @@ def test_a_restored_cluster_leaves_the_original_alone(tmp_path):
 
         assert client.kv.get("written") is None and client.kv.get("released") is None
         assert not client.stream("orders").info().exists
-        # Release 0.12.0 reads such a value with the plain unpickler.
-        assert pickle.loads(client.kv.get('zcluster/dict/kept/"all"'))["client"].kv.count("") == client.kv.count("")
+        data = client.kv.get('zcluster/dict/kept/"all"')
+        assert pickle.loads(data)["client"].address == client.address  # so release 0.12.0 skips the home too
+        assert b"cloudpickle" not in data  # bytecode would tie the value to this version of Python
 
 
 def test_the_sample_opens_although_its_cluster_is_gone():

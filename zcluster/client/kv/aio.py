@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from operator import methodcaller
 from typing import Any, Literal, Self, overload
 
 from zcluster.base import wire
@@ -50,6 +51,9 @@ class AsyncKV(metaclass=HidesInternals):
         kv = cls.__new__(cls)
         kv._attach(backend)
         return kv
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return methodcaller("from_backend", self.backend), (type(self),)  # cloudpickle would copy a bound classmethod
 
     def _attach(self, backend: AsyncBackend) -> None:
         self.backend = backend

@@ -7,6 +7,7 @@ Each call builds an operation (`kv.operations`), passes it to a backend (`kv.bac
 from __future__ import annotations
 
 from collections.abc import Callable
+from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
 from zcluster.base import wire
@@ -82,6 +83,9 @@ class KV(metaclass=HidesInternals):
         kv = cls.__new__(cls)
         kv._attach(backend)
         return kv
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return methodcaller("from_backend", self.backend), (type(self),)  # cloudpickle would copy a bound classmethod
 
     def _attach(self, backend: Backend) -> None:
         self.backend = backend

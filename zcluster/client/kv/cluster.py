@@ -24,7 +24,7 @@ from zcluster.client.kv.standing import LeaseKeeper, OpenWatches, SessionFeed, k
 from zcluster.client.requests import AtReplica, Consistency, Op, Ops, first_version, only_reads, timeout_ns
 from zcluster.client.session import CLOSED, ClientSession
 from zcluster.client.shield import interruptible, reentered, shielded
-from zcluster.config import ClusterSpec, Settings, command
+from zcluster.config import ClusterSpec, Settings, command, load_spec
 from zcluster.errors import Closed, Compacted, Error, NotSupported
 from zcluster.host.platform.clock import monotonic_ns
 from zcluster.system import fence
@@ -74,6 +74,11 @@ def only_result(results: list[Any]) -> Any:
     return results[0]
 
 
+def _reopen(kind: type[BaseClusterBackend], directory: str, *arguments: Any) -> BaseClusterBackend:
+    """Unpickle a backend. Stored pickles name this function."""
+    return kind(load_spec(directory), *arguments)
+
+
 class BaseClusterBackend(BaseBackend):
     """The state that the blocking and the async backend have in common. See `KV` for the arguments."""
 
@@ -87,6 +92,9 @@ class BaseClusterBackend(BaseBackend):
         self._copies = TableReader(spec.path)
         self._closed = False
         self._probe_succeeded: bool | None = None  # None until VERSION_PROBE was sent
+
+    def __reduce__(self) -> tuple[Callable[..., BaseClusterBackend], tuple[Any, ...]]:
+        return _reopen, (type(self), self.spec.directory, self._frames_in_flight, self._outdated)
 
     def current_settings(self) -> Settings:
         with suppress(Error, OSError):  # on failure, keep the known settings; the cluster enforces its limits anyway

@@ -28,6 +28,7 @@ MOVES = {
     # The code and the clients in the recipes of named actors, and clients among other stored values.
     "zcluster.shipping": "zcluster.tasks.shipping",
     "zcluster.connecting": "zcluster.adapters",  # such a pickle names `zcluster.api` first, which installs the hook
+    "zcluster.cached_reads": "zcluster.transport.cached_reads",  # in a stored `client.kv`, after `zcluster.client`
     # Stored handles of actors on Ray, and what processes of 0.12.0 send there.
     "zcluster.adapters.ray_actors": "zcluster.adapters.ray.actors",
     "zcluster.adapters.ray_replica": "zcluster.adapters.ray.replica",

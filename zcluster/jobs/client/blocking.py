@@ -86,6 +86,9 @@ class BaseJobs[C: "JobClient | AsyncStoreClient"]:
         self._directory = directory
         self._options = options
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (self._client, "jobs"), {"_options": self._options}  # the client knows its present directory
+
     def options(self, **options: Unpack[EnqueueOptions]) -> Self:
         """Return a view whose `enqueue` and `enqueue_many` use these options. None leaves an option as it is.
 
