@@ -173,6 +173,14 @@ def test_a_fold_gives_what_functools_reduce_gives(run, fold, value, tmp_path: Pa
     assert len(list(tmp_path.glob("spill-*"))) > 3, "no task has spilled twice"
 
 
+def test_a_list_that_the_fold_has_made_stays_one_value(run) -> None:
+    def add_with_count(first, second):
+        pairs = [value if isinstance(value, list) else [value, 1] for value in (first, second)]
+        return [sum(column) for column in zip(*pairs, strict=True)]
+
+    assert run(one_pair, None, [("k", 5), ("k", 7), ("k", [30, 2])], fold=add_with_count) == [("k", [42, 4])]
+
+
 def test_a_number_is_folded_before_the_mapper_goes_on(run, tmp_path: Path) -> None:
     sums = []
 
