@@ -92,4 +92,5 @@ if sys.platform == "linux":
     for module, names in NAMES.items():
         for name in names.split():
             vars(module).pop(name, None)
+    os.process_cpu_count = os.cpu_count  # as `os` defines it where `sched_getaffinity` is missing
     sys.addaudithook(audit)
