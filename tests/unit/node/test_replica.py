@@ -522,8 +522,10 @@ def test_state_is_not_frozen_while_much_is_to_be_merged() -> None:
     replica.client_message(A, wire.CHECKPOINT, 7, b"", 0)
     assert effects(replica) == {}
     assert replica.digests.known == {1: None}
+    assert replica.awaits_machine and replica.next_deadline() == 0  # or an idle node would never go on
     machine.is_merging = False
     assert effects(replica)["capture"][0].index == 1
+    assert not replica.awaits_machine and replica.next_deadline() > 0
     assert replica.checkpoints.awaited
 
 
