@@ -74,7 +74,6 @@ from benchmarks import pool_loops
 def run(pool): return pool_loops.{}(20, pool, 40, lambda: None).tolist()
 """
 ORDINARY = {
-    "map of 64 calls that compute, ms": COMPUTING,
     "map of 30,000 dicts, ms": RECORDS,
     "map of 16 arrays of 8 MB, ms": ARRAYS,
     "imap of 2,000 tiny calls, ms": RETURNING.format("list(pool.imap(double, range(2_000)))"),

@@ -16,7 +16,7 @@ from benchmarks.scorecard import ONE_NODE, OWN, REDIS, Experiment, Figures, limi
 
 MEMORY = "memory of a replica with a million keys of 100 B, MB"
 SERVING = "with those keys, from restart to the first write after all nodes were killed, s"
-RESTARTS = {keys: f"a restart from a checkpoint of {keys // 10_000} MB, ms" for keys in (10_000, 100_000, 1_000_000)}
+RESTARTS = {keys: f"a restart from a checkpoint of {keys // 10_000} MB, ms" for keys in (10_000, 100_000, 500_000)}
 """By the number of keys. The size counts their values, of 100 B each."""
 
 

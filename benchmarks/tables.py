@@ -24,7 +24,7 @@ from benchmarks import (
     tasks,
 )
 from benchmarks.loads import FIVE_NODES, SEVEN_NODES
-from benchmarks.postgres_callers import DBOS_CLIENT, ENQUEUES, GETS, PLAIN_SQL, PUTS
+from benchmarks.postgres_callers import GETS, PLAIN_SQL, PUTS
 from benchmarks.ratios import Comparison, Figure, speedup_text
 from benchmarks.scorecard import ETCD, ONE_NODE, OWN, PAXOS, REDIS, Outcomes, cell
 
@@ -257,13 +257,6 @@ TABLES: dict[str, Loads | Variants] = {
         "On PostgreSQL",
         [
             Row("jobs per second", "hosts.backlog", hosts.BACKLOG, {jobs.PROCRASTINATE: "procrastinate"}, _POSTGRES),
-            Row(
-                f"enqueues per second, commits of {hosts.SLOW_COMMIT_MS} ms",
-                "hosts.slow_enqueues",
-                hosts.rate_title(ENQUEUES, hosts.WRITERS),
-                {DBOS_CLIENT: "DBOS"},
-                _POSTGRES,
-            ),
         ],
     ),
     "behind": Loads(
@@ -308,9 +301,8 @@ HEADLINES = (
 """The README's rows."""
 
 MORE_ROUNDS = {
-    *("store.callers", "store.web", "store.many", "links.engines", "durability.modes", "streams.small"),
-    *("tasks.submits", "tasks.map", "tasks.start", "ported.forkserver", "ported.futures", "policies.mixed"),
-    *("jobs.backlog", "jobs.one"),
+    *("store.many", "links.engines", "durability.modes", "streams.small", "policies.mixed"),
+    *("tasks.submits", "tasks.map", "ported.forkserver", "ported.futures"),
 }
 """These experiments share the time that remains after six rounds of all. The others are steady, or far from a tie."""
 
