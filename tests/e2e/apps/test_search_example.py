@@ -22,8 +22,9 @@ CAT, RATES, KITTEN = "The cat sleeps on the sofa", "The bank has raised its inte
 
 
 @pytest.fixture
-def model() -> None:
+def model(monkeypatch: pytest.MonkeyPatch) -> None:
     """Skip unless the model and its libraries can be had. A child fetches it, so this process starts no threads."""
+    monkeypatch.setenv("HF_HUB_ETAG_TIMEOUT", "300")  # httpcore2 overflows if the environment has a timeout of years
     for name in ("onnxruntime", "tokenizers", "huggingface_hub", "uvicorn"):
         if importlib.util.find_spec(name) is None:
             pytest.skip(f"{name} is not installed; see the extra search-example")

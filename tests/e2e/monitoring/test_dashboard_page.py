@@ -143,15 +143,25 @@ def test_isolations_add_up_and_the_replay_shows_drops_and_the_hold(page: Page, c
     page.wait(partial(shows, 2), "both cuts, once the nodes have moved apart")
 
 
-@pytest.mark.parametrize("cluster", [(5, 0)], indirect=True)
-def test_partition_is_one_cut_and_ends_what_was_never_committed(page: Page, cluster: zcluster.LocalCluster) -> None:
+def split_off_leader(page: Page, cluster: zcluster.LocalCluster) -> str | None:
+    """Return the old leader if it has an entry alone. It has none if the one write in flight has reached the others."""
     leader = cluster.wait_leader().name
-    page.click("Send writes")
-    page.wait(lambda: page.ask("(log.samples.at(-1)?.nodes || []).filter(n => n.log?.last > 50).length === 5"), "logs")
     page.click("Split off")
     page.wait(lambda: page.ask("document.querySelectorAll('#ring .link.wide').length === 1"), "one cut")
     assert page.ask("document.querySelectorAll('#ring .cross').length") == 0
     page.wait(lambda: roles(page).get(leader) != "leader" and "leader" in roles(page).values(), "another leader")
+    last = cluster.entries(leader)[-1]
+    terms = {entry["index"]: entry["term"] for entry in cluster.entries(cluster.wait_leader().name)}
+    return leader if terms.get(last["index"]) != last["term"] else None
+
+
+@pytest.mark.parametrize("cluster", [(5, 0)], indirect=True)
+def test_partition_is_one_cut_and_ends_what_was_never_committed(page: Page, cluster: zcluster.LocalCluster) -> None:
+    page.click("Send writes")
+    page.wait(lambda: page.ask("(log.samples.at(-1)?.nodes || []).filter(n => n.log?.last > 50).length === 5"), "logs")
+    while not (leader := split_off_leader(page, cluster)):
+        page.click("Heal the network")
+        page.wait(lambda: page.text("#state") == "Healthy", "a whole network")
     page.click("Heal the network")
     ends = "new Set(log.samples.at(-1).nodes.map(node => node.log.runs.at(-1)[2]))"
     page.wait(lambda: page.ask(f"{ends}.size === 1"), "equal ends of all logs")
