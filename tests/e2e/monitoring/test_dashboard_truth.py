@@ -20,6 +20,8 @@ from zcluster.cli.dashboard.server import Dashboard
 pytestmark = needs_browser
 
 BARS = "timelineRows().flatMap(barsOf)"
+# A bar's name is null if the router does not know the function, as when an earlier test's program has gone.
+SLEEP_BARS = f"{BARS}.filter(bar => bar.name?.endsWith('sleep'))"
 # The marks of cuts whose middle is not under a node.
 VISIBLE_CUTS = """[...document.querySelectorAll('#ring :is(.cross, .link.wide)')].filter(mark => {
   const {x, y, width, height} = mark.getBoundingClientRect();
@@ -253,7 +255,7 @@ def test_nothing_runs_after_a_power_cut(page: Page, cluster: zcluster.LocalClust
         page.see("#tasks-note", "it is not known what runs")
         cluster.resume("router")
         page.see("#tasks-sum", "2 of 3 workers busy")
-        assert page.ask(f"{BARS}.filter(bar => bar.name.endsWith('sleep')).map(bar => bar.outcome)") == [None]
+        assert page.ask(f"{SLEEP_BARS}.map(bar => bar.outcome)") == [None]
         page.click("Application")
         page.wait(lambda: "Interrupt" in offered(page, "#job-list button"), "the running job")
 
@@ -268,7 +270,7 @@ def test_nothing_runs_after_a_power_cut(page: Page, cluster: zcluster.LocalClust
         page.click("Cluster")
         page.wait(lambda: page.ask("tasks.problem && present()") > cut_ms + 3000, "a later time")
         assert not re.search("busy|running|waiting|queued", page.ask("$('timeline').parentElement.innerText"))
-        (bar,) = page.ask(f"{BARS}.filter(bar => bar.name.endsWith('sleep'))")
+        (bar,) = page.ask(SLEEP_BARS)
         assert bar["outcome"].startswith("was running") and bar["ended"] <= cut_ms
         assert page.ask(f"Math.max(...{BARS}.map(bar => wallClock(bar.ended)))") <= cut_wall_ms + 1000
         assert page.ask("gaps(rightEdge() - 1000, rightEdge()).map(([from, to]) => Math.round(to - from))") == [1000]
