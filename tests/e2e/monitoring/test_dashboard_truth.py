@@ -268,7 +268,7 @@ def test_nothing_runs_after_a_power_cut(page: Page, cluster: zcluster.LocalClust
         assert "running" not in page.ask("$('application-panel').innerText").lower()
 
         page.click("Cluster")
-        page.wait(lambda: page.ask("tasks.problem && present()") > cut_ms + 3000, "a later time")
+        page.wait(lambda: page.ask("tasks.problem ? present() : 0") > cut_ms + 3000, "a later time")
         assert not re.search("busy|running|waiting|queued", page.ask("$('timeline').parentElement.innerText"))
         (bar,) = page.ask(SLEEP_BARS)
         assert bar["outcome"].startswith("was running") and bar["ended"] <= cut_ms
