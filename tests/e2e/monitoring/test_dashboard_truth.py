@@ -243,6 +243,32 @@ def test_a_failed_job_hides_no_other_and_its_remedies_are_commands(
     assert failed.info().state == "cancelled"
 
 
+@pytest.mark.parametrize(
+    ("began", "recorded", "bars"),
+    [
+        pytest.param(-3500, [[-4000, 0]], 1, id="it had begun"),
+        pytest.param(-2900, [[-4000, 0]], 1, id="its function was being loaded"),
+        pytest.param(-3500, [[-4000, -3000], [-1000, 0]], 1, id="it outlasts the recording"),
+        pytest.param(-2000, [[-4000, -3000], [-1000, 0]], 2, id="another began between two recordings"),
+        pytest.param(-500, [[-4000, -3000], [-1000, 0]], 2, id="another began in the next recording"),
+    ],
+)
+def test_a_run_has_one_bar_after_the_routers_silence(page: Page, began: int, recorded: Any, bars: int) -> None:
+    page.wait(lambda: page.ask("tasks.since"), "a recording")
+    found = page.driver.execute_script(
+        """const [began, recorded] = arguments, now = present();
+        takeTasks({
+          workers: ['w'], functions: [], recorded: recorded.map(times => times.map(ms => now + ms)),
+          bars: [['w', 'm:f', '', LAST_SEEN, 1, now + Math.min(began, -3000), now - 3000, 1]],
+          running: {w: {function: 'm:f', program: '', attempt: 1, began_ms: now + began}},
+        });
+        return barsOf('w').map(bar => bar.outcome);""",
+        began,
+        recorded,
+    )
+    assert len(found) == bars and found[-1] is None
+
+
 def test_nothing_runs_after_a_power_cut(page: Page, cluster: zcluster.LocalCluster, tmp_path: Path) -> None:
     gate = tmp_path / "gate"
     with cluster.connect() as client, client.jobs.run(linger):

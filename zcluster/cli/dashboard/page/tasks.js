@@ -1,6 +1,6 @@
 // What workers run and have run: a row a worker, a bar a run, a colour a function; above it the progress by function.
 
-const TASKS_MS = 400, KEPT_MS = 300000, FRAME_MS = 50, DELAY_MS = 700;
+const TASKS_MS = 400, KEPT_MS = 300000, FRAME_MS = 50, DELAY_MS = 700, ROUNDING_MS = .01;
 const NAMED_WORKERS_MAX = 12;
 const RETURNED = "returned", BY_ITSELF = "run for a program that has borrowed the worker";
 const LAST_SEEN = "was running when the recording stopped";
@@ -35,10 +35,15 @@ function takeTasks(found) {
   drawTimeline();
 }
 
-/** A run that has outlasted the router's silence replaces the bar of its first part. */
+/**
+ * A run that has outlasted the router's silence replaces the bar of its first part. So does any later run of the same
+ * recording, in which the router reports every end: a run's start moves forward while its function is being loaded.
+ */
 function dropLastSeen(worker, began) {
   const last = tasks.bars.get(worker)?.at(-1);
-  if (last?.outcome === LAST_SEEN && began < last.ended) tasks.bars.get(worker).pop();
+  if (last?.outcome !== LAST_SEEN) return;
+  const recordedTo = tasks.recorded.findLast(([from]) => from <= last.ended + ROUNDING_MS)?.[1] ?? last.ended;
+  if (began <= recordedTo + ROUNDING_MS) tasks.bars.get(worker).pop();
 }
 
 function drawRouter({policy, programs = [], shares = {}, problem}) {
