@@ -238,6 +238,24 @@ def test_a_killed_replica_fails_only_its_running_call(client: Client, retries: i
     assert numbers == {0, 1}
 
 
+def test_a_call_that_began_before_its_cancel_is_retried_through_two_deaths(client: Client) -> None:
+    model, pids = client.options(retries=1).service("Model"), set()
+    until(lambda: pids.add(model.identify().result(WAIT_S)[1]) or len(pids) == 2)
+    call = model.hold("late")
+    until(lambda: lines("late.begun") and call.running())
+    first = int(lines("late.begun")[0])
+    (second,) = pids - {first}
+    call.has_started = False  # as if the replica's report were still on its way
+    assert not call.cancel()
+    os.kill(second, signal.SIGSTOP)
+    os.kill(first, signal.SIGKILL)
+    until(lambda: call.retried)
+    os.kill(second, signal.SIGKILL)
+    Path("late").touch()
+    assert call.result(WAIT_S) not in pids and len(lines("late.begun")) == 2
+    model_with_two_replicas(client)
+
+
 def test_a_replica_that_its_worker_ends_finishes_the_running_call(client: Client) -> None:
     model = model_with_two_replicas(client)
     until(lambda: len(info(client, "Model").pids) == 2)
