@@ -253,7 +253,8 @@ def test_a_call_that_began_before_its_cancel_is_retried_through_two_deaths(clien
     os.kill(second, signal.SIGKILL)
     Path("late").touch()
     assert call.result(WAIT_S) not in pids and len(lines("late.begun")) == 2
-    model_with_two_replicas(client)
+    deploy(Path("version").read_text())  # or these deaths would count towards the series of a later test
+    until(lambda: not info(client, "Model").restarts)
 
 
 def test_a_replica_that_its_worker_ends_finishes_the_running_call(client: Client) -> None:
