@@ -30,8 +30,8 @@ shielded call.
 A finalizer, and an exception that another thread sends, cannot be deferred. `Channel` deals with both.
 
 What a program can rely on. During a blocking call of the client, a handler runs while the call waits, while it runs the
-program's code, or when it returns. The handler may be up to 10 ms late. The program's code includes its callbacks and
-iterators, the pickling of arguments and the unpickling of results.
+program's code, or when it returns. The handler may be up to 10 ms late, or rarely `SIGNAL_CHECK_S`. The program's code
+includes its callbacks and iterators, the pickling of arguments and the unpickling of results.
   * A signal or log handler may call the client. If the handler's call would have to wait for the interrupted call,
     because both use the same lock, reader or group, it raises Conflict.
   * If a call is interrupted by a handler's exception or by gevent's `Timeout`, a write is applied once or not at all,
@@ -89,6 +89,9 @@ IMPATIENT_S: Final = 1.0
 
 That can happen during a `__reduce__` that never returns, for example.
 """
+
+SIGNAL_CHECK_S: Final = 1.0
+"""The longest uninterrupted sleep in `wait_checking_signals`."""
 
 _loaded_modules: Final = sys.modules
 _set_handler: Final = _signal.signal
@@ -263,6 +266,23 @@ def sleep_until_signal[T](sleep: Callable[..., T], *args: Any) -> T:
     return sleep(*args)
 
 
+def wait_checking_signals(wait: Callable[[float | None], bool], seconds: float | None) -> bool:
+    """Return `wait(seconds)`, for a function like `Event.wait`. The main thread waits in several short calls.
+
+    A signal does not wake the main thread if it arrives just before the thread blocks, or if another thread receives
+    it. Python then runs the handler only after the wait, which may never end.
+    """
+    if threading.get_ident() != threading.main_thread().ident:
+        return wait(seconds)
+    give_up = None if seconds is None else monotonic() + seconds
+    while seconds is None or seconds > SIGNAL_CHECK_S:
+        if wait(SIGNAL_CHECK_S):
+            return True
+        if give_up is not None:
+            seconds = max(0.0, give_up - monotonic())
+    return wait(seconds)
+
+
 def is_asked_to_stop() -> bool:
     """Return whether this thread has deferred a handler of SIGINT or SIGTERM."""
     return bool(_deferred) and any(number in (_signal.SIGINT, _signal.SIGTERM) for _, number in _waiting_signals())
@@ -362,6 +382,9 @@ class ThreadWakeup:
 
     def wait(self, seconds: float | None = None) -> bool:
         """Return whether the event was set within `seconds`."""
+        return wait_checking_signals(self._take_token, seconds)
+
+    def _take_token(self, seconds: float | None) -> bool:
         try:
             self._tokens.get(timeout=seconds)
         except queue.Empty:

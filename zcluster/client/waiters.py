@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 
 from zcluster.base.types import NEVER, Nanoseconds
+from zcluster.client.shield import wait_checking_signals
 from zcluster.host.platform.clock import monotonic_ns
 
 
@@ -29,8 +30,11 @@ class Waiter:
 
     def sleep(self, give_up: Nanoseconds) -> None:
         """Sleep until `wake` is called, or until the monotonic time `give_up`."""
-        timeout_s = -1.0 if give_up >= NEVER else max(0.0, (give_up - monotonic_ns()) / 1e9)
-        self._token.acquire(timeout=timeout_s)
+        timeout_s = None if give_up >= NEVER else max(0.0, (give_up - monotonic_ns()) / 1e9)
+        wait_checking_signals(self._take_token, timeout_s)
+
+    def _take_token(self, seconds: float | None) -> bool:
+        return self._token.acquire(timeout=-1.0 if seconds is None else seconds)
 
 
 class Waiters:

@@ -12,9 +12,9 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
+from zcluster.client.shield import ThreadWakeup, wait_checking_signals
 from zcluster.host.platform.clock import monotonic
 
 if TYPE_CHECKING:
@@ -100,10 +100,10 @@ class CallResult(_Pending, multiprocessing.pool.AsyncResult[Any]):
 
     def wait(self, timeout: float | None = None) -> None:
         if not self.ready():
-            self._event.wait(timeout)
+            wait_checking_signals(self._event.wait, timeout)
 
     def get(self, timeout: float | None = None) -> Any:
-        if not self.ready() and not self._event.wait(timeout):
+        if not self.ready() and not wait_checking_signals(self._event.wait, timeout):
             raise multiprocessing.TimeoutError
         if not self._success:
             raise self._value
@@ -152,7 +152,7 @@ class ResultIterator(_Pending, _StandardIterator):
         self._is_ordered = is_ordered
         # Consumers never take this lock, since Ctrl-C or a signal handler could interrupt them while they hold it.
         self._receiving = threading.Lock()
-        self._wakeups: SimpleQueue[None] = SimpleQueue()
+        self._wakeup = ThreadWakeup()
         self._items: deque[Outcome] = deque()
         # Outcomes that arrived out of order, by the index of the first outcome of each tuple.
         self._early: dict[int, tuple[Outcome, ...]] = {}
@@ -181,8 +181,8 @@ class ResultIterator(_Pending, _StandardIterator):
         self._wake()
 
     def _wake(self) -> None:
-        if self._wakeups.empty():
-            self._wakeups.put(None)
+        if not self._wakeup.is_set():
+            self._wakeup.set()
 
     def __iter__(self) -> Self:
         return self
@@ -196,9 +196,8 @@ class ResultIterator(_Pending, _StandardIterator):
                     return self._items.popleft()
                 if was_complete:
                     raise StopIteration
-                self._wakeups.get(timeout=None if timeout is None else max(0.0, deadline - monotonic()))
-        except Empty:
-            raise multiprocessing.TimeoutError from None
+                if not self._wakeup.wait(None if timeout is None else max(0.0, deadline - monotonic())):
+                    raise multiprocessing.TimeoutError
         finally:
             if self._items or self._pool is None:  # another consumer may be waiting
                 self._wake()

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.base.text.notices import notify
-from zcluster.client.shield import shielded
+from zcluster.client.shield import shielded, wait_checking_signals
 from zcluster.errors import Conflict, InitializerFailed, NotSupported
 from zcluster.executor import _open_pool
 from zcluster.host.guest import leaving
@@ -228,7 +228,7 @@ class Workers:
         if self._thread is threading.current_thread():
             if not self._has_ended.is_set():
                 raise RuntimeError("a callback cannot join its own pool")
-        elif self.owner == os.getpid() and self._has_ended.wait(timeout):
+        elif self.owner == os.getpid() and wait_checking_signals(self._has_ended.wait, timeout):
             self._thread.join(FINALIZERS_S)
 
     def close(self, is_joined: bool = False) -> None:
