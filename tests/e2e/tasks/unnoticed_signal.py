@@ -42,6 +42,8 @@ if __name__ == "__main__":
         future = client.submit(time.sleep, NEVER_S)
         check("result", future.result)
         check("as_completed", lambda: next(client.as_completed([future])))
-        threading.Thread(target=future.exception, daemon=True).start()
-        time.sleep(0.1)  # the thread now polls the sockets, and the main thread must wait in line
+        thread = threading.Thread(target=future.exception, daemon=True)
+        thread.start()
+        while future._link.channel._driver != thread.ident:  # once it polls the sockets, others must wait in line
+            time.sleep(0.005)
         check("in line", future.result)
