@@ -38,7 +38,7 @@ _ANY_IMPORTED = re.compile("|".join(rf"(?P<{kind}>({pattern})(\.|$))" for kind, 
 _ANY_ATTRIBUTE = re.compile("|".join(f"(?P<{kind}>{pattern})" for kind, pattern in _ATTRIBUTES.items()))
 _PRIVATE = re.compile(r"_[A-Za-z]\w*(?<!_)")
 _DOTTED = re.compile(r"\w+([.:]\w+)*")
-_DOCUMENTED = {"_exit", "_thread", "_asdict", "_field_defaults", "_fields", "_make", "_replace"}
+_DOCUMENTED = {"_exit", "_thread", "_xoptions", "_asdict", "_field_defaults", "_fields", "_make", "_replace"}
 """Public names of the standard library, despite their underscore."""
 _PLAIN_TEXT = re.compile(r"_(zcluster|ZCLUSTER)\w*|_(base64|bucket|count|sum|total|OTHER|SUCCESS)")
 """Strings that only look like private names: zcluster's marks, and words of metrics and file formats."""

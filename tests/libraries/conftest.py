@@ -1,4 +1,4 @@
-"""Tests beside real libraries and servers: PostgreSQL, SeaweedFS, Django, SQLAlchemy, FastAPI, PyTorch and pandas.
+"""Tests beside real libraries and servers: PostgreSQL, SeaweedFS, Django, SQLAlchemy, FastAPI, PyTorch, JAX, pandas.
 
 `bin/test --libraries` installs those and runs this directory. No other run collects it (see tests/conftest.py), so a
 test imports what it needs and never skips.

@@ -22,6 +22,27 @@ def test_settings_apply_inside_their_block_only(tmp_path):
     )
 
 
+def test_task_has_the_options_of_jax(tmp_path):
+    script(
+        tmp_path,
+        """
+        import jax
+        def look(array):
+            made = jax.numpy.ones(1)
+            return str((array + 1).dtype), str(made.dtype), made.device.id, jax.config.jax_numpy_rank_promotion
+        if __name__ == "__main__":
+            jax.config.update("jax_num_cpu_devices", 2)  # which JAX refuses after its first computation
+            jax.config.update("jax_enable_x64", True)
+            array = jax.numpy.asarray([123_456_789.0])
+            assert run(look, array) == ("float64", "float64", 0, "allow")
+            with jax.numpy_rank_promotion("raise"), jax.default_device(jax.devices()[1]):
+                assert run(look, array) == ("float64", "float64", 1, "raise")
+            jax.config.update("jax_enable_x64", False)
+            assert run(look, jax.numpy.ones(1)) == ("float32", "float32", 0, "allow")
+        """,
+    )
+
+
 def test_a_module_may_configure_django_and_keep_queries_that_have_not_run(tmp_path):
     module = """
         import django

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from zcluster.actors.connection import Addresses
 from zcluster.config import load_spec
+from zcluster.host.release.starting import own_executable, set_executable
 from zcluster.tasks.actor_hosting.files import ActorFiles
 from zcluster.tasks.actor_hosting.records import address_of, socket_file_of
 from zcluster.tasks.shipping.setup.environment import add_cluster_path
@@ -34,6 +35,8 @@ def run_actor(actor_id: str, cls: type, /, *args: Any, **kwargs: Any) -> None:
 
     files = ActorFiles(Path(startup.directory))
     record = files.read(actor_id)
+    if record is not None and record.name:
+        set_executable(own_executable())  # it may outlive its creator's environment
     if record is not None and record.is_kept and record.incarnation > 1:
         add_cluster_path()  # after an upgrade, its creator's environment may be deleted while it runs
     sources.store(files, actor_id, cls)

@@ -483,7 +483,7 @@ def _remove_leftover(path: Path) -> None:
         known = owner.exists()  # missing if owner and supervisor died early; the name has the pid too
         if time.time() - (owner if known else path).stat().st_mtime < LEFTOVER_AGE_S:
             return
-        if _lives(owner.read_text() if known else path.name.removeprefix(_PRIVATE).partition("-")[0]):
+        if _lives(owner.read_text("utf-8") if known else path.name.removeprefix(_PRIVATE).partition("-")[0]):
             return
         try:
             spec = load_spec(path)
@@ -499,7 +499,7 @@ def _remove_leftover(path: Path) -> None:
 
 def _names_living_process(owner_file: Path) -> bool:
     try:
-        return _lives(owner_file.read_text())
+        return _lives(owner_file.read_text("utf-8"))
     except FileNotFoundError, ValueError:
         return False
 

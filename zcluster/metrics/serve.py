@@ -75,7 +75,7 @@ def read_secret(directory: Path) -> str:
     """
     path = directory / SECRET_FILE
     with suppress(FileNotFoundError):
-        secret = path.read_text(errors="replace").strip()
+        secret = path.read_text("utf-8", errors="replace").strip()
         if len(secret) >= SECRET_BYTES_MIN:
             os.chmod(path, 0o600)  # a copied file may have wider permissions
             return secret
@@ -90,7 +90,7 @@ def read_secret(directory: Path) -> str:
     finally:
         temporary.unlink(missing_ok=True)
     config.sync_directory(directory)
-    return path.read_text().strip()
+    return path.read_text("utf-8").strip()
 
 
 def scrape_configuration(cluster: str, directory: Path, port: int) -> str:

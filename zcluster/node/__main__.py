@@ -66,7 +66,7 @@ def main(arguments: list[str]) -> int:
         if not full and not isinstance(error, StorageError):
             raise
         try:
-            error_file.write_text(text + "\n")
+            error_file.write_text(text + "\n", "utf-8")
         except OSError:
             pass
         if full:

@@ -503,7 +503,7 @@ def main(arguments: list[str], commands: Commands | None = None, *, may_fork: bo
 def _record_owner(spec: ClusterSpec, given: str | None) -> str | None:
     """Record and return the cluster's owner: the given one, or else the one that an earlier supervisor recorded."""
     path = spec.path / "run" / "owner"
-    owner = given or (path.read_text() if path.exists() else None)
+    owner = given or (path.read_text("utf-8") if path.exists() else None)
     if owner is not None:
         run_files.write_file(path, owner.encode())
     return owner

@@ -61,7 +61,7 @@ def main(arguments: list[str]) -> int:
         return 2
     directory = Path(arguments[0]).absolute()
     try:
-        owner = system.open_owner((directory / "run" / "owner").read_text())
+        owner = system.open_owner((directory / "run" / "owner").read_text("utf-8"))
         spec = load_spec(directory)
     except OSError, ValueError, Error:
         return 0  # another process was faster

@@ -26,7 +26,7 @@ from typing import Final, NoReturn
 
 from zcluster.host import platform
 from zcluster.host.guest import modules as kept_modules
-from zcluster.host.release.starting import is_snapshot_file
+from zcluster.host.release.starting import interpreter_options, is_snapshot_file
 from zcluster.system import process as system
 from zcluster.system.process import Process
 
@@ -166,7 +166,8 @@ class Forker:
             Forked: Always.
         """
         try:
-            sys.orig_argv = [sys.orig_argv[0], "-P", *arguments]  # `sys.executable` may be another spelling
+            python = sys.orig_argv[0]  # `sys.executable` may be another spelling
+            sys.orig_argv = [python, *interpreter_options(), "-P", *arguments]
             sys.argv[:] = ["-m", *arguments[2:]]
             platform.relabel(sys.orig_argv, environment)
             os.setsid()

@@ -37,6 +37,6 @@ def is_alive(spec: ClusterSpec, process: str) -> bool:
 
 def read_failure(spec: ClusterSpec, node: str) -> Failure | None:
     try:
-        return Failure.parse((spec.path / "run" / f"{node}.error").read_text(errors="replace").strip())
+        return Failure.parse((spec.path / "run" / f"{node}.error").read_text("utf-8", errors="replace").strip())
     except OSError:
         return None

@@ -28,7 +28,7 @@ from zcluster.host.guest import fakes, modules
 from zcluster.host.guest.unfaked import os
 from zcluster.host.platform import Stat
 from zcluster.host.platform.clock import monotonic
-from zcluster.host.release.starting import same_release
+from zcluster.host.release.starting import own_executable, same_release
 from zcluster.transport import marks
 from zcluster.transport.limits import SHORTAGES, check_closable
 from zcluster.transport.liveness import works_in
@@ -157,7 +157,7 @@ def runs_other_installation(pid: int) -> bool:
     arguments, environment = platform.command_line(pid), platform.environment_of(pid)
     if not (arguments and environment):
         return False
-    return _installation(arguments[0], environment) != _installation(sys.executable, child_environment())
+    return _installation(arguments[0], environment) != _installation(own_executable(), child_environment())
 
 
 def _installation(executable: str, environment: dict[str, str]) -> list[str]:
@@ -339,8 +339,9 @@ def spawn(
     pass_descriptor: int | None = None,
     python: str = "",
     installed: bool = False,
+    options: Sequence[str] = (),
 ) -> Process:
-    """Start `python arguments...` in a session of its own. The default interpreter is that of this process.
+    """Start `python options... arguments...` in a session of its own, by default with the Python of this process.
 
     Standard input is /dev/null, both outputs are appended to `log`; `pass_descriptor` becomes descriptor 3; every other
     descriptor is closed, also those that our own parent left open. Signal mask and dispositions are the defaults,
@@ -349,7 +350,8 @@ def spawn(
     A module (-m) gets this process's release of zcluster, through one more descriptor. With `python` or `installed`,
     it gets the release that is installed now.
     """
-    if not sys.executable:
+    executable = own_executable()
+    if not executable:
         raise Error("zcluster cannot start processes, because sys.executable is empty in this Python")
     if getattr(sys, "frozen", False):  # each child would run the program itself again
         raise Error("a frozen program cannot start a cluster; start one with `zcluster up`, and connect to it")
@@ -374,17 +376,17 @@ def spawn(
                 arguments = start.arguments
                 actions += start.spawn_actions
             # -P: never import from the directory that happens to be current.
-            command = [python or sys.executable, "-P", *arguments]
+            command = [python or executable, *options, "-P", *arguments]
             pid = platform.spawn_session(command, {**environment, "ZCLUSTER_RUN_ID": run_id}, actions)
     except BlockingIOError:
         raise BlockingIOError(errno.EAGAIN, f"{name} cannot start: {SHORTAGES[errno.EAGAIN]}") from None
     except FileNotFoundError:
         if not log.parent.is_dir():  # the system's error would name the Python
             raise Error(f"{name} cannot start, because the directory of its log is missing: {log.parent}") from None
-        if python or os.path.exists(sys.executable):
+        if python or os.path.exists(executable):
             raise
         raise Error(
-            f"{sys.executable} no longer exists: the virtual environment that started this cluster was moved or "
+            f"{executable} no longer exists: the virtual environment that started this cluster was moved or "
             "deleted. Restore it, or run zcluster from another environment, which then takes over the cluster"
         ) from None
     process = own_child(pid, name, kind, run_id)
@@ -447,7 +449,7 @@ def _named_by_pth_files(sites: set[str]) -> set[str]:
         for directory in sites
         for file in Path(directory).glob("*.pth")
         if os.access(file, os.R_OK)
-        for line in file.read_text(errors="replace").splitlines()
+        for line in file.read_text("utf-8", errors="replace").splitlines()
         if line.strip() and not line.startswith(("#", "import"))
     }
 

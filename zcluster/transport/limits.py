@@ -121,7 +121,7 @@ class Admission:
 
     def _keep_note(self, lanes: Sized) -> None:
         try:
-            self._note.write_text(f"{os.getpid()} {start_ticks(os.getpid()) or 0} {open_files_max()}")
+            self._note.write_text(f"{os.getpid()} {start_ticks(os.getpid()) or 0} {open_files_max()}", "utf-8")
             share(self._note)
         except OSError:
             return

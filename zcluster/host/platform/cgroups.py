@@ -44,7 +44,7 @@ def cgroup_quotas(process: Path) -> Iterator[int]:
     for directory in cgroup_directories(process, "cpu"):
         for files in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):  # version 2, version 1
             with suppress(OSError, ValueError):  # no such controller, or the quota is "max"
-                quota, period = (int(word) for name in files for word in (directory / name).read_text().split())
+                quota, period = (int(word) for name in files for word in (directory / name).read_text("utf-8").split())
                 if quota > 0 and period > 0:
                     yield math.ceil(quota / period)
 
@@ -74,7 +74,7 @@ def oom_counters(root: Path, pid: int) -> Iterator[Path]:
     mount = root / "sys/fs/cgroup"
     lines: list[str] = []
     with suppress(OSError):
-        lines = (root / f"proc/{pid}/cgroup").read_text(errors="replace").splitlines()
+        lines = (root / f"proc/{pid}/cgroup").read_text("utf-8", errors="replace").splitlines()
     for line in lines:
         _, controllers, group = line.split(":", 2)
         if not controllers:
@@ -87,7 +87,7 @@ def oom_counters(root: Path, pid: int) -> Iterator[Path]:
 def read_kills(counter: Path) -> int | None:
     """Return the number of OOM kills in a file from `oom_counters`, or None if it has no such count."""
     with suppress(OSError):
-        for line in counter.read_text().splitlines():
+        for line in counter.read_text("utf-8").splitlines():
             if line.startswith("oom_kill "):
                 return int(line.split()[1])
     return None
@@ -98,7 +98,7 @@ def limited_memory(root: Path, pid: int) -> dict[int, int]:
     import resource
 
     try:
-        pages = (root / f"proc/{pid}/statm").read_text().split()
+        pages = (root / f"proc/{pid}/statm").read_text("utf-8").split()
     except OSError:
         return {}
     return {resource.RLIMIT_AS: int(pages[0]) * mmap.PAGESIZE, resource.RLIMIT_DATA: int(pages[5]) * mmap.PAGESIZE}
@@ -110,13 +110,13 @@ def near_thread_limits(needed: int) -> list[str]:
 
     limits = []
     with suppress(OSError, ValueError, IndexError):
-        of_all_users = int(Path("/proc/loadavg").read_text().split()[3].partition("/")[2])
+        of_all_users = int(Path("/proc/loadavg").read_text("utf-8").split()[3].partition("/")[2])
         limit, _ = resource.getrlimit(resource.RLIMIT_NPROC)
         if 0 <= limit < of_all_users + needed:
             limits.append(f"ulimit -u is {limit}")
     for directory in cgroup_directories(SELF, "pids"):
         with suppress(OSError, ValueError):  # no such controller, or "max"
-            limit = int((directory / "pids.max").read_text())
-            if limit < int((directory / "pids.current").read_text()) + needed:
+            limit = int((directory / "pids.max").read_text("utf-8"))
+            if limit < int((directory / "pids.current").read_text("utf-8")) + needed:
                 limits.append(f"{directory}/pids.max (the container's limit, or systemd's TasksMax) is {limit}")
     return limits

@@ -236,7 +236,7 @@ def read_boot_id() -> str:
     Raises:
         OSError: Raised where there is no such file.
     """
-    with open("/proc/sys/kernel/random/boot_id") as file:
+    with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
         return file.read().strip()
 
 

@@ -126,7 +126,7 @@ def soft_limit_of(pid: int, kind: int) -> int:
 def listening_sockets(directory: str, pids: Collection[int]) -> set[str]:
     accepts_connections = 1 << 16
     try:
-        with open("/proc/net/unix", errors="surrogateescape") as file:
+        with open("/proc/net/unix", encoding=sys.getfilesystemencoding(), errors="surrogateescape") as file:
             found = [line.rstrip("\n").split(None, 7) for line in file if f" {directory}/" in line]
     except OSError:
         return set()

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from types import CodeType
 
 OWN_PATH = "host/release/importer.py"
+PATH_OPTION = "zcluster_path"
+"""An option after -X that holds an import path; see `starting.interpreter_options`."""
 _TRAILER_BYTES = 8
 
 
@@ -122,6 +124,9 @@ def _run_child(descriptor: int, option: str, target: str, arguments: list[str]) 
     snapshot = Snapshot(map_file(descriptor))
     snapshot.file = (descriptor, os.fstat(descriptor))
     snapshot.install()
+    if isinstance(path := sys._xoptions.get(PATH_OPTION), str):
+        standard = [entry for entry in sys.path if not entry.endswith("-packages")]  # no user's file may hide these
+        sys.path[:] = dict.fromkeys([*standard, *path.split(os.pathsep), *sys.path])
     sys.argv[:] = [option, *arguments]
     if option == "-m":
         import runpy

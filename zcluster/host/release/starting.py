@@ -9,17 +9,28 @@ from __future__ import annotations
 
 import fcntl
 import os
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final, NamedTuple
 
 from zcluster.host import platform
 from zcluster.host.release import keeping
-from zcluster.host.release.importer import OWN_PATH, Snapshot, map_file
+from zcluster.host.release.importer import OWN_PATH, PATH_OPTION, Snapshot, map_file
 
 INHERITED_MIN: Final = 5
 """The lowest number of the descriptor that a child inherits. Lower ones are free for the child's other files."""
 _CODE_START: Final = "import os;exec(os.pread("
+_FLAG_LETTERS: Final = {
+    "optimize": "O",
+    "debug": "d",
+    "dont_write_bytecode": "B",
+    "verbose": "v",
+    "bytes_warning": "b",
+    "quiet": "q",
+}
+_PATH_FLAG_LETTERS: Final = {"isolated": "I", "ignore_environment": "E", "no_user_site": "s", "no_site": "S"}
+_replaced_executable = ""
 
 
 class Start(NamedTuple):
@@ -64,6 +75,38 @@ def same_release(arguments: Sequence[str]) -> Iterator[Start]:
         opened.callback(os.close, copy)
         code = f"{_CODE_START}{copy},{len(snapshot.source(OWN_PATH))},0))"
         yield Start(["-c", code, str(copy), *arguments], [copy], [(os.POSIX_SPAWN_DUP2, descriptor, copy)])
+
+
+def own_executable() -> str:
+    """Return the Python for zcluster's own processes. The `sys.executable` of a task may lack zcluster's libraries."""
+    return _replaced_executable or sys.executable
+
+
+def set_executable(path: str) -> None:
+    """Make `path` the `sys.executable` that users' code sees. If it is no file here, they see `own_executable`."""
+    global _replaced_executable
+    own = own_executable()
+    is_other = path != own and os.path.isfile(path)
+    sys.executable, _replaced_executable = (path, own) if is_other else (own, "")
+
+
+def interpreter_options() -> list[str]:
+    """Return the options of this Python that `multiprocessing` passes on, for a child that `same_release` starts.
+
+    With -I, -E or -S, the child ignores the PYTHONPATH that leads to zcluster's libraries, so one more option brings it
+    this process's path. The snapshot's importer reads that. Without a snapshot, those flags stay out.
+    """
+    letters, extended = _FLAG_LETTERS, dict(sys._xoptions)
+    if keeping.keep() is not None:
+        letters = letters | _PATH_FLAG_LETTERS
+        if sys.flags.ignore_environment or sys.flags.no_site:
+            path = os.pathsep.join(os.path.abspath(entry) for entry in sys.path if isinstance(entry, str))
+            extended.setdefault(PATH_OPTION, path)
+    return [
+        *(f"-{letter * count}" for flag, letter in letters.items() if (count := getattr(sys.flags, flag))),
+        *(f"-W{option}" for option in sys.warnoptions if option),
+        *(f"-X{name}" if value is True else f"-X{name}={value}" for name, value in extended.items() if name),
+    ]
 
 
 def without_snapshot(command_line: list[str]) -> list[str]:

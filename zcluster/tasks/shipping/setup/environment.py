@@ -1,4 +1,4 @@
-"""Give tasks the program's environment: path, working directory, variables, arguments, logging and warning filters.
+"""Give tasks the program's path, working directory, variables, arguments, Python, logging and warning filters.
 
     client    Environment().describe()  --definition-->  enter(new, old)    runner
               unchanged(), at each submit
@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.base import default_cluster
 from zcluster.host.guest.unfaked import os
+from zcluster.host.release.starting import set_executable
 from zcluster.tasks.shipping.setup import logs
 
 _CLUSTER_VARIABLES: Final = tuple(name.encode() for name in default_cluster.CLUSTER_VARIABLES)
@@ -26,6 +27,7 @@ _pool = ""
 """In a runner of a private pool, the directory of the pool's cluster."""
 _variables: Final[dict[bytes, bytes]] = getattr(os.environ, "_data", {})
 """The variables as `os` stores them. They are compared at each submit, which `os.environ` would slow down."""
+_FILTERS_BY_CONTEXT: Final = bool(sys.flags.context_aware_warnings)
 
 _OWN_PATH: Final = tuple(sys.path)
 """In a runner, the import path of the cluster's Python, before any program's has replaced it."""
@@ -40,6 +42,8 @@ class EnvironmentDescription(NamedTuple):
     arguments: list[str]
     logging: logs.LoggingSetup
     warning_filters: list[bytes]  # each is pickled separately, because its category may not be importable
+    cwd_inode: int = 0  # a new directory may have the name of an earlier one
+    executable: str = ""  # the stored recipes of named actors may lack these two
 
     def __repr__(self) -> str:
         return "<EnvironmentDescription>"
@@ -48,15 +52,15 @@ class EnvironmentDescription(NamedTuple):
 class Environment:
     """A snapshot of the program's environment."""
 
-    __slots__ = ("_filters", "_logging", "arguments", "cwd", "path", "variables")
+    __slots__ = ("_filters", "_logging", "arguments", "cwd", "cwd_inode", "path", "variables")
 
     def __init__(self) -> None:
         self.path = list(sys.path)
-        self.cwd = working_directory()
+        self.cwd, self.cwd_inode = _locate()
         self.variables = dict(_variables)
         self.arguments = list(getattr(sys, "argv", ()))
         self._logging = logs.LoggingSnapshot()
-        self._filters = list(_filters())
+        self._filters = list(current_filters())
 
     def all_unchanged(self) -> bool:
         """Return whether the whole environment still equals this snapshot."""
@@ -72,13 +76,14 @@ class Environment:
             return (
                 self.variables == _variables
                 and self.path == sys.path
-                and self.cwd == os.getcwd()
                 and self.arguments == sys.argv
                 and self._logging.unchanged()
-                and self._filters == _filters()
+                and self._filters == current_filters()
+                and self.cwd == os.getcwd()
+                and self.cwd_inode == os.stat(b".").st_ino
             )
-        except FileNotFoundError:
-            return self.cwd == ""
+        except OSError:
+            return (self.cwd, self.cwd_inode) == _locate()
 
     def _absolute(self, entry: str) -> str:
         """Make an entry of `sys.path` absolute, unless it is no file: editable installs use such markers."""
@@ -97,6 +102,8 @@ class Environment:
             arguments=self.arguments,
             logging=logs.serve(self._logging.description),
             warning_filters=[data for one in filters if (data := _dump_filter(one))],
+            cwd_inode=self.cwd_inode,
+            executable=sys.executable or "",
         )
 
 
@@ -108,9 +115,19 @@ def working_directory() -> str:
         return ""
 
 
-def _filters() -> list[Any]:
-    """Return the warning filters, even if `warnings` has not been imported."""
-    filters: list[Any] = getattr(sys.modules.get("warnings", _warnings), "filters", [])
+def _locate() -> tuple[str, int]:
+    """Return the working directory and its inode. No other directory gets that number while a runner is in this one."""
+    try:
+        return os.getcwd(), os.stat(".").st_ino
+    except OSError:  # it has been removed, or this user may not search it
+        return working_directory(), 0
+
+
+def current_filters() -> list[Any]:
+    """Return the list of the warning filters that are in force, even if `warnings` has not been imported."""
+    warnings: Any = sys.modules.get("warnings", _warnings)
+    by_context = _FILTERS_BY_CONTEXT and hasattr(warnings, "_get_filters")
+    filters: list[Any] = warnings._get_filters() if by_context else getattr(warnings, "filters", [])
     return filters
 
 
@@ -139,7 +156,9 @@ def enter(new: EnvironmentDescription, old: EnvironmentDescription | None) -> No
     if old is None or new.path != old.path:
         added_here = [] if old is None else [entry for entry in sys.path if entry not in old.path + new.path]
         _enter_path(new.path + added_here)
-    if old is None or new.cwd != old.cwd:
+    if old is None:
+        set_executable(new.executable)
+    if old is None or new.cwd != old.cwd or new.cwd_inode != old.cwd_inode:
         _enter_directory(new.cwd, old.cwd if old else None)
     if old is None or new.arguments != old.arguments:
         sys.argv[:] = new.arguments
@@ -210,19 +229,19 @@ def _enter_warnings(filters: list[bytes]) -> None:
     for data in filters:
         with suppress(Exception):  # its category is in a module that cannot be imported here
             entered.append(pickle.loads(data))
-    warnings.filters[:] = entered  # type: ignore[index]
+    current_filters()[:] = entered
     write_script_filters(warnings, of_script)
 
 
 def read_script_filters(warnings: Any) -> dict[int, Any]:
     """Return the filters for the script's own categories, by their positions. `settings` sends these."""
-    return {at: one for at, one in enumerate(warnings.filters) if getattr(one[2], "__module__", "") == "__main__"}
+    return {at: one for at, one in enumerate(current_filters()) if getattr(one[2], "__module__", "") == "__main__"}
 
 
 def write_script_filters(warnings: Any, of_script: dict[int, Any]) -> None:
     old = read_script_filters(warnings)
-    filters = [one for at, one in enumerate(warnings.filters) if at not in old]
+    filters = [one for at, one in enumerate(current_filters()) if at not in old]
     for at, one in of_script.items():
         filters.insert(at, one)
     warnings.resetwarnings()
-    warnings.filters[:] = filters
+    current_filters()[:] = filters

@@ -7,7 +7,7 @@ The standard library's settings are those of `sys` (recursion limit, integer dig
 the decimal context, the locale, the umask, the socket timeout, the garbage collector, the ignored signals, the stack
 size of threads, the size of CSV fields, and the `ATTRIBUTES`. `REGISTRIES` lists its tables, and `environment` has the
 rest. The libraries' settings are `django.setup()` and `override_settings`, the limits of threadpoolctl, and the
-settings of NumPy, pandas, Matplotlib, scikit-learn, PyTorch and Dask.
+settings of NumPy, pandas, Matplotlib, scikit-learn, PyTorch, JAX and Dask.
 
 These stay out, although a call at the top of the script may be repeated:
 
@@ -211,6 +211,22 @@ def _read_dask(config: Any) -> dict[str, Any]:
     return dict(config.merge(config.config))
 
 
+def _read_jax(jax: Any) -> dict[str, Any]:
+    """Return the options, also those of a `with` block. A device cannot be pickled, so it becomes (platform, id)."""
+    options: dict[str, Any] = jax.config.values
+    if hasattr(device := options.get("jax_default_device"), "platform"):
+        options["jax_default_device"] = device.platform, device.id  # type: ignore[union-attr]
+    return options
+
+
+def _write_jax(jax: Any, name: str, value: Any) -> None:
+    """Skip an equal value, which JAX may refuse after its first computation, and an option of an unimported module."""
+    if _read_jax(jax).get(name, value) != value:
+        if name == "jax_default_device" and type(value) is tuple:
+            value = {device.id: device for device in jax.devices(value[0])}[value[1]]
+        jax.config.update(name, value)
+
+
 def _torch_setting(reader: str, writer: str) -> Setting:
     return Setting("torch", lambda m: getattr(m, reader)(), lambda m, v: getattr(m, writer)(v), early=False)
 
@@ -317,6 +333,7 @@ REGISTRIES: Final = {
     "codec search function": Registry("codecs", registries.read_search_functions, registries.write_search_function),
     "signal handler": Registry("signal", registries.read_signal_handlers, registries.write_signal_handler),
     "translation": Registry("gettext", registries.read_translations, registries.write_translation),
+    "JAX option": Registry("jax", _read_jax, _write_jax, early=True),
 }
 CHANGED_BY: Final = {
     "sqlite3.register_adapter": "SQLite adapter",
@@ -402,7 +419,7 @@ _GLANCES: Final[dict[str, Callable[[Any], Any] | str | None]] = {
     "CSV dialect": lambda _: sys.modules["_csv"]._dialects,
     "MIME table": lambda mimetypes: mimetypes._db and tuple(map(len, mimetypes._db.types_map)),
     "thread limits": lambda _: [pool.get_num_threads() for pool in _thread_pools(len(sys.modules))],
-    "warning filters": attrgetter("filters"),
+    "warning filters": lambda _: environment.current_filters(),
     "archive format": attrgetter("_ARCHIVE_FORMATS", "_UNPACK_FORMATS"),
     "reducer": attrgetter("dispatch_table"),
     "opener": lambda request: (request._opener, getattr(request._opener, "addheaders", None)),
