@@ -414,6 +414,7 @@ _GLANCES: Final[dict[str, Callable[[Any], Any] | str | None]] = {
     "pandas options": attrgetter("_global_config"),
     "Matplotlib settings": lambda matplotlib: list(dict.values(matplotlib.rcParams)),
     "Dask configuration": attrgetter("config"),
+    "JAX option": lambda jax: list(map(attrgetter("value"), jax.config._value_holders.values())),
     "SQLite adapter": attrgetter("adapters"),
     "SQLite converter": attrgetter("converters"),
     "CSV dialect": lambda _: sys.modules["_csv"]._dialects,
