@@ -10,6 +10,7 @@ import enum
 import functools
 import io
 import pickle
+import types
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -40,41 +41,70 @@ def dump_by_name(value: Any, override: Override, *, memo: bool = True) -> bytes:
     return file.getvalue()
 
 
-def dump_with_code(value: Any, override: Override, keep: Callable[[pickle.PickleBuffer], Any] | None = None) -> bytes:
+def dump_with_code(
+    value: Any, override: Override, keep: Callable[[pickle.PickleBuffer], Any] | None = None, *, evaluates: bool = False
+) -> bytes:
     """Pickle a value with the code and the globals of its unimportable functions and classes.
 
     Args:
         keep: a `buffer_callback` for `pickle`.
+        evaluates: write the values of a class's annotations. Otherwise those that nothing has evaluated are written as
+            text, so that stored data does not depend on the types that they name.
 
     Raises:
         Exception: any error of pickling.
     """
     file = io.BytesIO()
     pickler = _cloudpickler()(file, 5, buffer_callback=keep)
-    pickler.override = override
+    pickler.override, pickler.evaluates = override, evaluates
     pickler.dump(value)
     return file.getvalue()
 
 
 @functools.cache
 def _cloudpickler() -> Any:
+    import annotationlib
+
     import cloudpickle  # slow to import, and most programs never need it
+
+    from zcluster.base.signatures import read_annotations
 
     class Cloudpickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has no type hints
         override: Override
+        evaluates: bool
 
         def reducer_override(self, value: Any) -> Any:
             reduced = self.override(value)
             if reduced is not NotImplemented:
                 return reduced
-            reduced = super().reducer_override(value)
+            if type(value) is annotationlib.ForwardRef:  # as in a dataclass's field; it holds all globals of its module
+                return functools.partial(type(value), module=value.__forward_module__), (value.__forward_arg__,)
+            try:
+                reduced = super().reducer_override(value)
+            except Exception:  # cloudpickle evaluates a function's annotations, which may name what is not defined
+                if type(value) is not types.FunctionType:
+                    raise
+                reduced = super().reducer_override(_with_annotations(value, read_annotations(value)))
             if isinstance(value, type) and isinstance(reduced, tuple) and reduced[0].__name__ == MAKE_CLASS:
                 # The qualified name tells a nested or local class from others of the same name.
                 _, _, _, namespace, *_ = reduced[1]
                 namespace["__qualname__"] = value.__qualname__
-            if isinstance(value, enum.EnumType) and isinstance(reduced, tuple):
+            if isinstance(value, type) and isinstance(reduced, tuple) and len(reduced) > 2:
                 attributes, _ = reduced[2]
-                attributes.pop("__msgspec_cache__", None)  # decoding a member leaves it, and it cannot be pickled
+                if isinstance(value, enum.EnumType):
+                    attributes.pop("__msgspec_cache__", None)  # decoding a member leaves it, and it cannot be pickled
+                if value.__annotate__ and "__annotations_cache__" not in attributes:  # cloudpickle drops these
+                    texts = functools.partial(annotationlib.get_annotations, format=annotationlib.Format.STRING)
+                    attributes["__annotations__"] = read_annotations(value) if self.evaluates else texts(value)
             return reduced
 
     return Cloudpickler
+
+
+def _with_annotations(function: types.FunctionType, annotations: dict[str, Any]) -> types.FunctionType:
+    """Return a copy of a function that has these annotations."""
+    copy = types.FunctionType(function.__code__, function.__globals__, closure=function.__closure__)
+    for name in ("__module__", "__name__", "__qualname__", "__doc__", "__defaults__", "__kwdefaults__", "__dict__"):
+        setattr(copy, name, getattr(function, name))
+    copy.__annotations__ = annotations
+    return copy

@@ -13,7 +13,7 @@ from types import FunctionType
 from typing import Any, Final
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from zcluster.base.pickles import dump_by_name
+from zcluster.base.pickles import dump_by_name, dump_with_code
 from zcluster.errors import NotSupported, Unpicklable
 from zcluster.tasks.shipping.payload import BY_NAME
 
@@ -72,9 +72,7 @@ class Codec:
                 self.learn({token: value})
             return _class_of, (token,)
         if type(value) is FunctionType and value is not _class_of and not _has_name(value):
-            import cloudpickle  # for example for the factory of a `defaultdict`
-
-            return pickle.loads, (cloudpickle.dumps(value),)
+            return pickle.loads, (dump_with_code(value, lambda _: NotImplemented),)  # such as a `defaultdict`'s factory
         return NotImplemented
 
 

@@ -26,6 +26,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from zcluster.base.signatures import read_signature
 from zcluster.coordination import values as pickles
 from zcluster.errors import Error, InvalidInput, TooLarge, Unpicklable, WrongType
 from zcluster.jobs.calls.overview import listing
@@ -58,7 +59,7 @@ def encode(name: str, call: partial[Any], home: str = "") -> bytes:
         WrongType: The function does not take these arguments, or they cannot be stored.
     """
     try:
-        signature = inspect.signature(call.func)
+        signature = read_signature(call.func)
     except ValueError:  # some built-in functions have none
         pass
     else:
