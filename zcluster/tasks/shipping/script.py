@@ -92,6 +92,7 @@ class Script:
         names: the names that its functions use.
         imported: the modules from which it imports names.
         imports: its import statements.
+        aliases: the last name in each part of those: `a.b` for `import a.b`, and `c` for `from a import b as c`.
         assigned: the attributes that it assigns anywhere.
         changed: the globals whose objects it may change in place.
         guarded: it has an `if __name__ == "__main__":` at the top level.
@@ -120,6 +121,7 @@ class Script:
         self.imported = {node.module for node in nodes if isinstance(node, ast.ImportFrom) and node.module}
         self.assigned = set(assigned_paths(nodes))
         self.imports: list[ast.AST] = [node for node in nodes if isinstance(node, ast.Import | ast.ImportFrom)]
+        self.aliases = {node.asname or node.name for node in nodes if isinstance(node, ast.alias)}
         self.changed = set(_changed_names(nodes))
         self._classes = {node.name: node.keywords for node in nodes if isinstance(node, ast.ClassDef)}
         self.guarded = any(map(is_guard, self.body))

@@ -8,6 +8,7 @@ This package converts single values. It does not know which of them have changed
     bytecode                 the names that a code object uses
     classes                  take a class apart, and build it again
     special_types            reducers for objects of the standard library and msgspec
+    lazy_imports             the lazy imports of Python 3.15, which are sent as statements
     arrays                   reducers for NumPy arrays
     generators               whether a random generator is seeded; the reducer for a library's shared generator
     markers                  objects that a library holds, and may compare with `is`

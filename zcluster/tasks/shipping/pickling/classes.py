@@ -27,8 +27,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from zcluster.base.signatures import Deferred, annotate, read_annotations
 from zcluster.tasks.shipping import script
-from zcluster.tasks.shipping.pickling import cloudpickle_internals, special_types
+from zcluster.tasks.shipping.pickling import cloudpickle_internals
 from zcluster.tasks.shipping.pickling.placeholders import warn
 from zcluster.tasks.shipping.pickling.value_types import ABSENT, CLASS_CACHES, HEAP_TYPE, PLAIN, own_attributes
 from zcluster.tasks.shipping.script import is_installed
@@ -36,6 +37,7 @@ from zcluster.tasks.shipping.script import is_installed
 _MEMBER_ATTRIBUTES: Final = frozenset(("_name_", "__objclass__", "_sort_order_", "_inverted_"))
 _ENUM_TABLES: Final = ("_generate_next_value_", "_member_names_", "_member_map_", "_member_type_", "_value2member_map_")
 _METHODS: Final = (types.FunctionType, classmethod, staticmethod)
+_GENERIC: Final = "__pydantic_generic_metadata__"
 _STRUCT_OPTIONS: Final = """frozen eq order repr_omit_defaults omit_defaults forbid_unknown_fields array_like gc weakref
     dict cache_hash tag tag_field"""
 
@@ -96,7 +98,7 @@ def take_apart(cls: type) -> Parts:
     for name, value in list(attributes.items()):
         if name in CLASS_CACHES or type(value) is types.MemberDescriptorType or type(value).__name__ == "CField":
             del attributes[name]
-    if annotations := special_types.annotations_of(cls):
+    if annotations := read_annotations(cls, defers=True):
         attributes["__annotations__"] = annotations
     attributes.pop("__annotate__", None)
     if isinstance(cls, enum.EnumType):
@@ -107,6 +109,8 @@ def take_apart(cls: type) -> Parts:
     namespace = {name: vars(cls)[name] for name in ("__module__", "__orig_bases__", "__slots__") if name in vars(cls)}
     if isinstance(vars(cls).get("__dict__"), property):
         namespace["__dict__"] = vars(cls)["__dict__"]
+    if vars(cls).get(_GENERIC, {}).get("origin"):
+        namespace[_GENERIC] = dict(vars(cls)[_GENERIC])  # a copy is complete even if its arguments lead back here
     has_hooks = bool(packages_with_hooks(type(cls), cls.__bases__))
     if has_hooks:  # they often register a class under a name from its body
         namespace |= {name: value for name, value in attributes.items() if type(value) in PLAIN and name[:2] != "__"}
@@ -327,6 +331,12 @@ def _bypass(skipped: Callable[[type], bool], args: tuple[Any, ...]) -> type:
     maker = next(one for one in metaclass.__mro__ if one is abc.ABCMeta or not skipped(one))
     cls = maker.__new__(metaclass, name, bases, dict(namespace))
     maker.__init__(cls, name, bases, dict(namespace))
+    if generic := namespace.get(_GENERIC):
+        # pydantic's `Page[int]` is a subclass from a cache. Only that cache can make it the same class here, because
+        # the expression needs complete classes, whose fields may lead back to this one.
+        cache, origin, given = sys.modules["pydantic._internal._generics"], generic["origin"], generic["args"]
+        cls = cache.get_cached_generic_type_late(origin, given, origin, given) or cls
+        cache.set_cached_generic_type(origin, given, cls, origin, given)
     return cloudpickle_internals.give_number(cls, number)
 
 
@@ -409,6 +419,8 @@ def fill(cls: Any, attributes: dict[str, Any], removed: Iterable[str]) -> None:
         if name == "_abc_impl":
             for subclass in attributes[name]:
                 abc.ABCMeta.register(cls, subclass)
+        elif name == "__annotations__" and Deferred in map(type, attributes[name].values()):
+            set_attribute("__annotate__", functools.partial(annotate, attributes[name]))
         elif name != "_fields_" or "_fields_" not in vars(cls) or type(cls) is type:
             set_attribute(name, attributes[name])
 

@@ -48,8 +48,13 @@ def numbered_classes() -> MutableMapping[str, type]:
 
 
 def give_number(cls: type, number: str) -> type:
-    """Return the class that has this number, which is `cls` unless another one had it first."""
-    numbered: type = _module()._lookup_class_or_track(number, cls)
+    """Return the class that has this number, which is `cls` unless another one had it first.
+
+    A class that has another number already goes on being sent under that one.
+    """
+    with _module()._DYNAMIC_CLASS_TRACKER_LOCK:
+        numbered = numbered_classes().setdefault(number, cls)
+        _module()._DYNAMIC_CLASS_TRACKER_BY_CLASS.setdefault(numbered, number)
     return numbered
 
 

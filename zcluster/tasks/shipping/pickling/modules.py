@@ -64,12 +64,12 @@ def _is_replaced_library(name: str, module: Any) -> bool:
     kind = type(module)
     if kind is types.ModuleType or not issubclass(kind, types.ModuleType) or kind.__module__ in MAIN_MODULES:
         return False
-    is_installed = _is_installed(name.partition(".")[0]) and _is_installed(str(kind.__module__).partition(".")[0])
+    is_installed = all(is_installed_package(one.partition(".")[0]) for one in (name, str(kind.__module__)))
     return is_installed and not script.is_own_file(own_attributes(module))
 
 
 @functools.cache
-def _is_installed(package: str) -> bool:
+def is_installed_package(package: str) -> bool:
     spec = PathFinder.find_spec(package)
     return spec is not None and script.is_installed(spec.origin or "")
 

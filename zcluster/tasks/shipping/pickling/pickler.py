@@ -33,12 +33,14 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import nullcontext, suppress
 from typing import Any, Final, NamedTuple, Protocol
 
+from zcluster.base.signatures import read_annotations
 from zcluster.host.guest.unfaked import os
 from zcluster.tasks.shipping.definitions import UNNAMED, GlobalName
 from zcluster.tasks.shipping.pickling import (
     classes,
     cloudpickle_internals,
     generators,
+    lazy_imports,
     markers,
     rebuild,
     reducers,
@@ -267,6 +269,7 @@ class Pickler(pickle.Pickler):
         names: the values to write as references to globals, by `id`.
         root: the global whose value is being written, if any.
         lenient: replace what cannot be pickled by a placeholder that raises when it is used.
+        subject: what the errors of those placeholders call the whole value, such as "the global console".
         bytes_max: raise TooBig as soon as the pickle is longer.
         inheritance: finds the objects that the receiver has from a fork.
         find_name: returns the global by which to refer to an object, in place of `name_of`.
@@ -294,6 +297,7 @@ class Pickler(pickle.Pickler):
         *,
         root: Root | None = None,
         lenient: bool = False,
+        subject: str = "",
         bytes_max: int | None = None,
         inheritance: InheritedObjects | None = None,
         find_name: Callable[[Any], GlobalName | None] | None = None,
@@ -324,6 +328,7 @@ class Pickler(pickle.Pickler):
         self._root = root
         self._place = root.place if root else UNNAMED
         self._lenient = lenient
+        self._subject = subject
         self._inheritance = inheritance
         self._tokens = tokens
         self._override = override
@@ -406,8 +411,7 @@ class Pickler(pickle.Pickler):
             except Exception as error:
                 if is_being_changed(error) or isinstance(error, TooBig):
                     raise
-                reason = f"a {kind.__name__} of the program is not available here: {error}. {REMEDY}"
-                return Unavailable, (reason,)
+                return self.placeholder(value, error)
         if is_future(value):
             return reduce_future(value)
         if self._style.use != "result" and is_decorated_function(value) and kind not in copyreg.dispatch_table:
@@ -419,6 +423,11 @@ class Pickler(pickle.Pickler):
         return NotImplemented
 
     reducer_override = reduce
+
+    def placeholder(self, part: Any, reason: object) -> Any:
+        """Reduce a part to a placeholder. Its error names the whole, since the user may never have seen the part."""
+        whole = f"in {self._subject}" if self._subject else "of the program"
+        return Unavailable, (f"a {type(part).__name__} {whole} is not available here: {reason}. {REMEDY}",)
 
     def name_of(self, value: Any) -> GlobalName | None:
         """Return the global by which to refer to the value, or None if the value itself must be written."""
@@ -511,6 +520,8 @@ class Pickler(pickle.Pickler):
             if not goes_by_value(type(value).__module__):
                 return reduced
             reduced = object.__new__, (type(value),), getattr(value, "__dict__", None)
+        if type(value) is types.ModuleType and (submodules := lazy_imports.waiting_in(value.__name__)):
+            reduced = lazy_imports.declare, (f"import {value.__name__} as module", submodules)
         return (make_global, (tuple(name), *reduced[:2]), *reduced[2:])
 
     def _module(self, known_as: str, module: Any) -> Any:
@@ -605,7 +616,7 @@ class Pickler(pickle.Pickler):
         code = analyze(function.__code__)
         namespace = function.__globals__
         module = module_name(namespace)
-        annotations = special_types.annotations_of(function)
+        annotations = read_annotations(function, defers=True)
         named = [one for one in classes.names_in_annotations(annotations.values()) if one in namespace]
         reads = (*code.reads, *named) if module.startswith("=") else ()
         self.reads.update((GlobalName(module, read), None) for read in reads)

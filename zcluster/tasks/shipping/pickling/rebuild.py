@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
+from zcluster.base.signatures import annotate
 from zcluster.tasks.protocol import Definition
 from zcluster.tasks.shipping.definitions import GlobalName, UnpackedDefinition
 from zcluster.tasks.shipping.pickling import classes, cloudpickle_internals, markers
@@ -272,14 +273,10 @@ def set_function(function: types.FunctionType, state: dict[str, Any]) -> None:
     for name, value in state.items():
         setattr(function, name, value)
     if annotations := state["__annotations__"]:
-        function.__annotate__ = functools.partial(_annotate, annotations)  # `singledispatch` and `wraps` read only this
+        function.__annotate__ = functools.partial(annotate, annotations)  # `singledispatch` and `wraps` read only this
 
 
-def _annotate(annotations: dict[str, Any], wanted_format: int) -> dict[str, Any]:
-    import annotationlib
-
-    as_text = wanted_format == annotationlib.Format.STRING
-    return annotationlib.annotations_to_string(annotations) if as_text else dict(annotations)
+_annotate: Final = annotate  # stored pickles of objects that wrap a function have this name
 
 
 def _add_source(file: str, first: int, text: list[str]) -> None:
@@ -302,6 +299,8 @@ def make_class(plain_name: PlainName, make: Callable[..., type], args: tuple[Any
     The last of `args` is None, or the globals that the annotations of the class name.
     """
     name, cls = GlobalName(*plain_name), classes.build(make, args)
+    if receiver is None and "__pydantic_validator__" in vars(cls) and cls not in classes.received:
+        own_classes.add(cls)  # a `Page[int]` that the program has made too keeps its attributes
     if receiver is not None:
         if name.variable:
             receiver.made(name, 0, cls)

@@ -8,6 +8,7 @@ import dataclasses
 import functools
 import itertools
 import operator
+import os
 import struct
 import sys
 import threading
@@ -20,6 +21,8 @@ from typing import Any, Final
 import msgspec
 
 from zcluster.tasks.shipping.pickling import cloudpickle_internals
+from zcluster.tasks.shipping.pickling.modules import goes_by_value
+from zcluster.tasks.shipping.pickling.value_types import SENTINEL
 
 Reducer = Callable[[Any], Any]
 
@@ -160,16 +163,26 @@ def _reduce_forward_reference(reference: Any) -> Any:
     return make, (reference.__forward_arg__,)
 
 
-def annotations_of(owner: Any) -> dict[str, Any]:
-    """Return the annotations of a function or class. Lazy ones that cannot be evaluated are returned as strings."""
-    import annotationlib
+# -- sentinels ---------------------------------------------------------------------------------------------------------
+_sentinels: Final[dict[str, Any]] = {}
+"""Those that have been sent or received, by a token that all processes share. They allow no weak references."""
+_tokens: Final[dict[Any, str]] = {}
 
-    try:
-        return dict(annotationlib.get_annotations(owner))
-    except Exception:
-        texts = annotationlib.get_annotations(owner, format=annotationlib.Format.STRING)
-    values = annotationlib.get_annotations(owner, format=annotationlib.Format.FORWARDREF)
-    return {name: texts[name] if "ForwardRef(" in repr(value) else value for name, value in values.items()}
+
+def make_sentinel(name: str, shown: str, module: str, token: str) -> Any:
+    """Return this process's sentinel with that token, so that one that comes back from a task is the original."""
+    made = SENTINEL(name, repr=shown)
+    made.__module__ = module
+    _tokens.setdefault(_sentinels.setdefault(token, made), token)
+    return _sentinels[token]
+
+
+def _reduce_sentinel(value: Any) -> Any:
+    if not goes_by_value(str(value.__module__)):
+        return value.__name__
+    token = _tokens.setdefault(value, os.urandom(8).hex())
+    _sentinels[token] = value
+    return make_sentinel, (value.__name__, repr(value), value.__module__, token)
 
 
 # -- ctypes ------------------------------------------------------------------------------------------------------------
@@ -300,6 +313,7 @@ REDUCERS: Final[dict[type, Reducer]] = {
     typing.ParamSpecKwargs: lambda one: (getattr, (one.__origin__, "kwargs")),
     typing.ForwardRef: _reduce_forward_reference,
     typing.TypeAliasType: _reduce_alias,
+    SENTINEL: _reduce_sentinel,
 }
 for _name in ("MISSING", "KW_ONLY", "_HAS_DEFAULT_FACTORY"):
     _kind = type(vars(dataclasses)[_name])

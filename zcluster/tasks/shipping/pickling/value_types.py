@@ -7,6 +7,7 @@ frozen    cannot change in place, so that comparing identities is enough to dete
 from __future__ import annotations
 
 import _thread
+import builtins
 import enum
 import functools
 import re
@@ -21,6 +22,9 @@ CLASS_CACHES: Final = frozenset(("__slotnames__", "__annotations_cache__", "__an
 """Attributes that appear in a class when it is merely used."""
 PLAIN: Final = frozenset((int, float, complex, str, bytes, bool, type(None)))
 CONTAINERS: Final = frozenset((dict, list, set, bytearray))
+LAZY: Final[type] = getattr(types, "LazyImportType", type("NoLazyImport", (), {}))
+SENTINEL: Final[type] = getattr(builtins, "sentinel", type("NoSentinel", (), {}))
+"""Types of Python 3.15. Before it, they have no instances."""
 HEAP_TYPE: Final = 1 << 9
 _IMMUTABLE_TYPE: Final = 1 << 8
 _FROZEN: Final = PLAIN | frozenset(
@@ -29,7 +33,7 @@ _FROZEN: Final = PLAIN | frozenset(
         *(types.ModuleType, types.FunctionType, types.BuiltinFunctionType, types.CodeType, types.GenericAlias),
         *(types.MemberDescriptorType, types.GetSetDescriptorType, types.WrapperDescriptorType, types.UnionType),
         *(types.MethodDescriptorType, types.ClassMethodDescriptorType, functools._lru_cache_wrapper),
-        *(typing.TypeVar, typing.NewType, _thread.LockType, _thread.RLock, functools.cached_property),
+        *(typing.TypeVar, typing.NewType, _thread.LockType, _thread.RLock, functools.cached_property, LAZY, SENTINEL),
     )
 )
 _FROZEN_BASES: Final = (type, enum.Enum, types.ModuleType)
@@ -68,6 +72,11 @@ def is_frozen(value: Any) -> bool:
     if kind in (tuple, frozenset):
         return _FROZEN.issuperset(map(type, value)) or all(map(is_frozen, value))  # the first is far faster
     return issubclass(kind, _FROZEN_BASES) or f"{kind.__module__}.{kind.__qualname__}" in _FROZEN_BY_NAME
+
+
+def has_name(value: Any) -> bool:
+    """Return whether the standard pickler may write the value as the name of a global."""
+    return callable(value) or type(value) is SENTINEL
 
 
 def has_identity(value: Any) -> bool:

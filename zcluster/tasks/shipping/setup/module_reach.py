@@ -4,7 +4,7 @@
 
 The search goes by names. Code reaches the globals that it names, and in each module that it reaches, the attributes
 that any reached code names. A class is reached with all its attributes, since a library may call any of them. So is a
-module whose attributes the code looks up by computed names.
+module whose attributes the code looks up by computed names. A lazy import reaches what it would give.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ from zcluster.tasks.shipping.globals.changes import LONG_ENTRIES, ChangeDetector
 from zcluster.tasks.shipping.pickling import cloudpickle_internals, rebuild
 from zcluster.tasks.shipping.pickling.bytecode import analyze, names_in, uses
 from zcluster.tasks.shipping.pickling.classes import is_defined_by_program
+from zcluster.tasks.shipping.pickling.lazy_imports import dotted_name, peek
 from zcluster.tasks.shipping.pickling.mocks import is_mock
-from zcluster.tasks.shipping.pickling.modules import goes_by_value, original_name
-from zcluster.tasks.shipping.pickling.value_types import CONTAINERS, PLAIN, own_attributes
+from zcluster.tasks.shipping.pickling.modules import goes_by_value, is_installed_package, original_name
+from zcluster.tasks.shipping.pickling.value_types import CONTAINERS, LAZY, PLAIN, own_attributes
 from zcluster.tasks.shipping.setup.module_reading import ModuleDescription, is_fake
 from zcluster.tasks.shipping.setup.module_state import IMPORTED, SlotPath, layers_of
 from zcluster.tasks.shipping.setup.module_values import Entry
@@ -53,7 +54,7 @@ class Reached:
         modules: the own modules that it is in.
         uses_libraries: their settings may matter.
         uses_names: the code may call or format something, so the interpreter's settings may matter.
-        any_module: the code imports by computed names.
+        any_module: the code imports by computed names, or may import an own module that is not loaded.
         patches: the reached attributes of libraries that hold a mock, a fake or a function of the program.
     """
 
@@ -106,6 +107,8 @@ class Reached:
             if kind is not types.ModuleType:
                 self._todo.append(kind)
                 self._whole.add(id(value))  # its class may read any attribute
+        elif kind is LAZY:
+            self._visit_lazy(dotted_name(value).split("."))
         elif issubclass(kind, type):
             self._visit_class(value)
         elif is_own_function(value):
@@ -118,6 +121,17 @@ class Reached:
             self._todo += _code_held_by(value, self._exported)
         if kind is not GlobalName and not is_mock(value):
             self._todo += [layer for _, layer in layers_of(value)]
+
+    def _visit_lazy(self, parts: list[str]) -> None:
+        """Reach the loaded modules along a dotted name and its attributes there, and watch for the other modules."""
+        self._names.update(parts[1:])
+        names = [".".join(parts[:length]) for length in range(1, len(parts) + 1)]
+        for name in names:
+            self.detector.add_part(sys.modules.get, name, sys.modules.get(name))
+        self._todo += filter(None, map(sys.modules.get, names))
+        if names[-1] not in sys.modules and parts[-1] not in own_attributes(sys.modules.get(".".join(parts[:-1]))):
+            self.uses_libraries = True
+            self.any_module |= parts[0] not in sys.stdlib_module_names and not is_installed_package(parts[0])
 
     def _visit_function(self, function: types.FunctionType) -> None:
         namespace = function.__globals__
@@ -135,7 +149,7 @@ class Reached:
             imported += [sys.modules[name] for name in names | {module} if name in sys.modules]
         self._todo += imported
         if not _COMPUTES_ATTRIBUTES.isdisjoint(names):
-            self._whole.update(map(id, [*map(namespace.get, names), *imported]))
+            self._whole.update(map(id, [*(peek(name, namespace.get(name)) for name in names), *imported]))
         self._ask(module, names - _namesakes(function, names) if _COMPUTES_GLOBALS.isdisjoint(names) else {EVERY})
         first, _, rest = function.__qualname__.partition(".")
         if "<" not in rest:

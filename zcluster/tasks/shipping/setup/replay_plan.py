@@ -43,9 +43,10 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.tasks.shipping import script
 from zcluster.tasks.shipping.pickling.bytecode import analyze
+from zcluster.tasks.shipping.pickling.lazy_imports import dotted_name
 from zcluster.tasks.shipping.pickling.modules import is_library
 from zcluster.tasks.shipping.pickling.pickler import FINGERPRINT, Pickler
-from zcluster.tasks.shipping.pickling.value_types import ABSENT, CONTAINERS, is_frozen
+from zcluster.tasks.shipping.pickling.value_types import ABSENT, CONTAINERS, LAZY, is_frozen
 from zcluster.tasks.shipping.setup.effects import Effects
 from zcluster.tasks.shipping.setup.excerpts import excerpt
 from zcluster.tasks.shipping.setup.module_state import SlotPath, value_at
@@ -198,10 +199,11 @@ class Plan:
         for node in script.unguarded([statement]):
             names: list[str] = []
             if isinstance(node, ast.Import):
-                names = [alias.name for alias in node.names if _is_library_or_submodule(alias.name)]
+                names = [alias.name for alias in _not_lazy(node, "") if _is_library_or_submodule(alias.name)]
             elif isinstance(node, ast.ImportFrom):
                 module = _source_module(node)
-                candidates = [module, *(f"{module}.{alias.name}" for alias in node.names)]
+                aliases = _not_lazy(node, f"{module}.")
+                candidates = [module, *(f"{module}.{alias.name}" for alias in aliases)] if aliases else []
                 names = [name for name in candidates if is_library(name)]
             elif isinstance(node, ast.Call):
                 names = [name for name in self._dynamic_imports(node) if is_library(name)]
@@ -447,6 +449,13 @@ def _source_module(node: ast.ImportFrom) -> str:
         script_package = str(script.namespace().get("__package__"))
         package = script_package.rsplit(".", node.level - 1)[0]
     return ".".join(filter(None, [package, node.module]))
+
+
+def _not_lazy(node: ast.Import | ast.ImportFrom, prefix: str) -> list[ast.alias]:
+    """Return the parts of an import statement, except those that are lazy and still unused."""
+    main = script.namespace()
+    bound = {alias: main.get(alias.asname or alias.name.partition(".")[0]) for alias in node.names}
+    return [alias for alias, one in bound.items() if type(one) is not LAZY or dotted_name(one) != prefix + alias.name]
 
 
 def _source_text(use: Use) -> str:
