@@ -23,6 +23,7 @@ from zcluster.tasks.shipping.definitions import GlobalName, ResolvedContext
 from zcluster.tasks.shipping.globals.changes import ChangeDetector, Snapshot
 from zcluster.tasks.shipping.globals.variables import Variable, Variables
 from zcluster.tasks.shipping.pickling.modules import globals_of, goes_by_value, is_script
+from zcluster.tasks.shipping.pickling.value_types import has_name
 from zcluster.tasks.shipping.setup.preparation import SetupDescriber
 
 NAMED_SELECTIONS_MAX: Final = 256
@@ -83,7 +84,7 @@ class Selection:
                 } - incomplete
                 incomplete |= more
                 grown = bool(more)
-            self._incomplete = [name.variable.encode() for name in incomplete if callable(self.variables[name].value)]
+            self._incomplete = [one.variable.encode() for one in incomplete if has_name(self.variables[one].value)]
         return any(mentions(data, name) for name in self._incomplete)
 
     def eager(self) -> list[GlobalName]:

@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from zcluster.tasks.shipping.definitions import SERIAL_BYTES, GlobalName, Kind, UnpackedDefinition
 from zcluster.tasks.shipping.globals import merging
 from zcluster.tasks.shipping.pickling import markers, rebuild
+from zcluster.tasks.shipping.pickling.lazy_imports import is_or_gives
 from zcluster.tasks.shipping.pickling.modules import current_script, globals_of, is_importable, is_script, refilled
 from zcluster.tasks.shipping.pickling.placeholders import REMEDY, Unavailable, is_unavailable, unavailable_class
 from zcluster.tasks.shipping.pickling.rebuild import cell_content
@@ -117,7 +118,8 @@ class Binder:
         newly_bound = self._bound.keys() - bound
         for script in scripts:
             for variable, value in globals_of(script).copy().items():
-                if before[script].get(variable, ABSENT) is not value and (script, variable) not in newly_bound:
+                is_same = is_or_gives(variable, before[script].get(variable, ABSENT), value)
+                if not is_same and (script, variable) not in newly_bound:
                     self._own[variable] = script
 
     def find_in_main(self, variable: str) -> Any:

@@ -31,7 +31,7 @@ from zcluster.tasks.shipping.pickling.pickler import ARGUMENT, Pickler
 from zcluster.tasks.shipping.pickling.plain import Keep
 from zcluster.tasks.shipping.pickling.rebuild import baselines, own_classes, refer
 from zcluster.tasks.shipping.pickling.special_types import reduce_decorated
-from zcluster.tasks.shipping.pickling.value_types import CLASS_CACHES, HEAP_TYPE, is_module
+from zcluster.tasks.shipping.pickling.value_types import CLASS_CACHES, HEAP_TYPE, SENTINEL, is_module
 
 _RESOURCES: Final = frozenset(("multiprocessing", "_multiprocessing", "_thread", "mmap", "socket", "ssl", "logging"))
 _METHOD_PARTS: Final = ("__func__", "__wrapped__", "fget", "fset", "fdel", "func", "dispatcher")
@@ -254,9 +254,9 @@ def ignore(value: Any, state: Any) -> None:
 
 
 def _functions_in(attribute: Any) -> list[Any]:
-    """Return the functions and classes that a class attribute is or wraps, such as the getter of a property."""
+    """Return the functions, classes and sentinels that a class attribute is or wraps, such as a property's getter."""
     kind = type(attribute)
-    if kind is types.FunctionType or issubclass(kind, type):
+    if kind in (types.FunctionType, SENTINEL) or issubclass(kind, type):
         return [attribute]
     if kind not in (*_METHODS, functools._lru_cache_wrapper):
         return []

@@ -36,12 +36,13 @@ from zcluster.tasks.shipping.globals.variables import (
     is_known_data,
     is_light,
 )
+from zcluster.tasks.shipping.pickling.lazy_imports import is_or_gives
 from zcluster.tasks.shipping.pickling.modules import globals_of
 from zcluster.tasks.shipping.pickling.pickler import Pickler
 from zcluster.tasks.shipping.pickling.placeholders import Unavailable
 from zcluster.tasks.shipping.pickling.plain import TooBig
 from zcluster.tasks.shipping.pickling.rebuild import cell_content
-from zcluster.tasks.shipping.pickling.value_types import ABSENT, is_frozen, is_plain_instance, own_attributes
+from zcluster.tasks.shipping.pickling.value_types import ABSENT, has_name, is_frozen, is_plain_instance, own_attributes
 
 _ASSIGNED: Final = (
     "the program has assigned the global {}, but tasks keep the old value, because their pool has "
@@ -115,7 +116,7 @@ class UntrackedVariables(Variables):
         """Return whether this is the object that an older global had at the creation."""
         if name in self._weak:
             return value is not None and self._weak[name]() is value
-        return name in self.older and self.older[name].value is value
+        return name in self.older and is_or_gives(name.variable, self.older[name].value, value)
 
     def _record(self, name: GlobalName, is_named: bool) -> Variable:
         """Pickle a global if a task may need it."""
@@ -235,13 +236,13 @@ class UntrackedVariables(Variables):
             variable.detector = ChangeDetector()
             if name in self._weak and self._is_older(name, value):
                 variable.detector.add_part(partial(_refers_to, namespace, name.variable), self._weak[name], True)
-            elif callable(value):
+            elif has_name(value):
                 variable.value = value
                 variable.detector.add_part(namespace.get, name.variable, value)
             elif value is source.value or value is ABSENT:
                 variable.detector.add_part(namespace.get, name.variable, None if value is ABSENT else value)
             else:
-                variable.detector.add_part(lambda text: callable(namespace.get(text)), name.variable, False)
+                variable.detector.add_part(lambda text: has_name(namespace.get(text)), name.variable, False)
         return variable
 
 

@@ -66,6 +66,7 @@ from zcluster.tasks.shipping.globals.reach import (
 from zcluster.tasks.shipping.globals.references import Scattered, being_recorded, recording
 from zcluster.tasks.shipping.pickling import arrays, generators, rebuild
 from zcluster.tasks.shipping.pickling.bytecode import analyze
+from zcluster.tasks.shipping.pickling.lazy_imports import peek, statement_of
 from zcluster.tasks.shipping.pickling.markers import label_by_name
 from zcluster.tasks.shipping.pickling.modules import (
     current_script,
@@ -100,10 +101,13 @@ from zcluster.tasks.shipping.pickling.value_types import (
     ABSENT,
     CLASS_CACHES,
     CONTAINERS,
+    LAZY,
     PLAIN,
+    SENTINEL,
     is_decorated_function,
     is_frozen,
     is_module,
+    is_python_instance,
 )
 
 if TYPE_CHECKING:
@@ -311,9 +315,6 @@ class Variables:
         if with_big:
             self._compared.add(name)
         value = globals_of(name.module).get(name.variable, ABSENT)
-        if sent and type(value) is getattr(types, "LazyImportType", None):  # Python 3.15
-            with suppress(Exception):  # an import that fails is an error only for a task that uses it
-                value = globals_of(name.module)[name.variable] = value.resolve()
         known = self._known.get(name)
         if known is not None and known.value is value:
             is_missing = sent and known.left_out
@@ -436,6 +437,10 @@ class Variables:
     def _dump_without_content(self, name: GlobalName, variable: Variable) -> tuple[Kind, bytes] | None:
         """Return the kind and data for a global that a runner can find or create itself, or None for any other."""
         value = variable.value
+        if type(value) is LAZY:
+            variable.code = [value]
+            self.track_lazy(variable.detector, name.variable, value)
+            return Kind.GLOBAL, plain_pickle(statement_of(name.variable, value, script.current().aliases))
         first = self.name_of(value)
         base = self._base_of_view(value)
         if base is not None or first not in (None, name):  # a view of another global, or another name for it
@@ -462,6 +467,14 @@ class Variables:
         if _is_unseeded(name, value):
             return Kind.GLOBAL, plain_pickle(generators.new_generator(value))
         return None
+
+    def track_lazy(self, detector: ChangeDetector, variable: str, lazy: Any) -> None:
+        """Detect when a runner that has resolved a lazy import must get the statement again, to find another object."""
+        target = peek(variable, lazy)
+        detector.add_part(partial(peek, variable), lazy, target)
+        is_refilled = is_frozen(target) or type(target) in CONTAINERS or is_python_instance(target)
+        if not is_refilled and id(target) in self.exports.own and is_known_data(target):
+            detector.add_snapshot(self._watch(target))
 
     def _base_of_view(self, value: Any) -> GlobalName | None:
         """Return the global array that this array is a view of, if the script's functions read that one, too."""
@@ -533,6 +546,7 @@ class Variables:
             self.names,
             root=Root(name, variable.serial, root),
             lenient=lenient,
+            subject=name.variable and f"the global {name.variable}",
             bytes_max=bytes_max,
             inheritance=self.inheritance,
             find_name=self.name_or_export,
@@ -645,6 +659,9 @@ class Variables:
         assert inheritance is not None
         if type(value) in PLAIN or name.variable == "__builtins__":
             variable.closed = value is not None and name not in self.stored
+            return
+        if type(value) is LAZY:
+            self._dump_global(name, variable)  # only to track it
             return
         surveyor = None
         if not is_long_and_plain(value):
@@ -759,7 +776,8 @@ def is_definition(name: GlobalName, value: Any) -> bool:
         return not is_importable(value)
     if callable(value) and _is_wrapper(value):
         return True
-    return kind.__module__ == "typing" and getattr(value, "__name__", None) == name.variable  # such as a NewType
+    is_named = kind.__module__ == "typing" or kind is SENTINEL  # such as a NewType
+    return is_named and getattr(value, "__name__", None) == name.variable
 
 
 def _is_wrapper(value: Any) -> bool:

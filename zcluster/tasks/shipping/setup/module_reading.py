@@ -28,6 +28,7 @@ from zcluster.tasks.shipping.pickling.plain import Evaluated, plain_pickle
 from zcluster.tasks.shipping.pickling.value_types import (
     ABSENT,
     CLASS_CACHES,
+    LAZY,
     PLAIN,
 )
 from zcluster.tasks.shipping.setup.module_lists import GrowingList
@@ -425,7 +426,7 @@ class ModuleDescription:
 
 
 _CODE: Final = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType)
-_NOT_EXPORTED: Final = (*_CODE, enum.Enum)
+_NOT_EXPORTED: Final = (*_CODE, enum.Enum, LAZY)
 
 
 @functools.lru_cache(maxsize=1024)

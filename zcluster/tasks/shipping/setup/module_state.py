@@ -31,6 +31,7 @@ from zcluster.tasks.shipping.globals import merging
 from zcluster.tasks.shipping.globals.changes import PickleSnapshot, all_unchanged
 from zcluster.tasks.shipping.pickling import classes, rebuild
 from zcluster.tasks.shipping.pickling.bytecode import analyze
+from zcluster.tasks.shipping.pickling.lazy_imports import is_waiting
 from zcluster.tasks.shipping.pickling.mocks import is_mock
 from zcluster.tasks.shipping.pickling.modules import MAIN_MODULES, originals, refilled
 from zcluster.tasks.shipping.pickling.placeholders import (
@@ -41,7 +42,14 @@ from zcluster.tasks.shipping.pickling.placeholders import (
     warn,
 )
 from zcluster.tasks.shipping.pickling.plain import dump_plain, plain_pickle
-from zcluster.tasks.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, is_plain_instance, own_attributes
+from zcluster.tasks.shipping.pickling.value_types import (
+    ABSENT,
+    CONTAINERS,
+    LAZY,
+    PLAIN,
+    is_plain_instance,
+    own_attributes,
+)
 from zcluster.tasks.shipping.setup import module_parts
 
 SlotPath = tuple[str | int, ...]
@@ -161,6 +169,8 @@ def value_at(module: Any, path: SlotPath) -> Any:
                 value = dict.get(value, step[1:-1], ABSENT)
             elif issubclass(type(value), type) and step in vars(value):
                 value = vars(value)[step]
+            elif rebuild.receiver is None and type(value) is types.ModuleType and is_waiting(value, step):
+                return ABSENT
             else:
                 value = getattr(value, step)
     except Exception:
@@ -350,6 +360,9 @@ class ModuleApplier:
         owner = value_at(self._module, path[:-1])
         if owner is ABSENT or is_unavailable(owner) or self._is_held_back(path, slot):
             return
+        if slot.mark and not slot.assigned and slot.action is not Action.REPLACE and type(self._current(path)) is LAZY:
+            with suppress(Exception):  # the program has resolved it, so the slot describes what it gives
+                self._imported[path[:-1]][str(path[-1])] = getattr(owner, str(path[-1]))
         try:
             self._apply(path, slot, previous)
         except Exception as error:

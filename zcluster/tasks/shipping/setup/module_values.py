@@ -54,6 +54,7 @@ from zcluster.tasks.shipping.globals.reach import track_code, track_names
 from zcluster.tasks.shipping.globals.variables import LIGHT_BYTES_MAX, Variables
 from zcluster.tasks.shipping.pickling.bytecode import uses
 from zcluster.tasks.shipping.pickling.classes import is_defined_by_program
+from zcluster.tasks.shipping.pickling.lazy_imports import peek, statement_of
 from zcluster.tasks.shipping.pickling.mocks import is_mock
 from zcluster.tasks.shipping.pickling.modules import is_importable, original_name
 from zcluster.tasks.shipping.pickling.pickler import FINGERPRINT, GLOBAL, Contents, Pickler, Root
@@ -73,6 +74,7 @@ from zcluster.tasks.shipping.pickling.special_types import reduce_to_dictionary
 from zcluster.tasks.shipping.pickling.value_types import (
     ABSENT,
     CONTAINERS,
+    LAZY,
     PLAIN,
     is_frozen,
     is_plain_instance,
@@ -221,6 +223,8 @@ class ValueReader:
         )
         if is_mock(value):
             self._add_pickle(entry, path, value, slot._replace(action=Action.REPLACE, mark=MOCK))
+        elif kind is LAZY:
+            self._add_lazy(entry, path, value)
         elif issubclass(kind, type | types.ModuleType):
             self._add_definition(entry, path, value, slot)
         elif kind is types.FunctionType or kind in WRAPPERS:
@@ -231,6 +235,16 @@ class ValueReader:
             self._add_data(entry, path, value, slot)
         else:
             self._add_object(entry, path, value, slot)
+
+    def _add_lazy(self, entry: Entry, path: SlotPath, value: Any) -> None:
+        """Describe a lazy import. A runner's own statement may have given it a value that has been replaced since."""
+        assert self.own is not None
+        name = str(path[-1])
+        entry.code.append(value)
+        self._variables.track_lazy(entry.detector, name, value)
+        if not issubclass(type(peek(name, value)), (LAZY, types.ModuleType)):
+            data = plain_pickle(statement_of(name, value, self.own.defined))
+            entry.slots[path] = Slot(Action.REPLACE, data, False, serial=next(serials))
 
     def _add_definition(self, entry: Entry, path: SlotPath, value: Any, slot: Slot) -> None:
         """Describe a class or a module."""
@@ -529,6 +543,7 @@ class ValueReader:
             variables.names,
             root=Root(UNNAMED, 1, root, place) if by_value or not is_named else None,
             lenient=True,
+            subject=title_of(self.name, entry.path),
             bytes_max=self._limit(entry),
             inheritance=variables.inheritance,
             find_name=functools.partial(_name_in_slot, variables, entry.assigned, self._siblings(entry)),
@@ -645,7 +660,7 @@ def _withhold_resource(variables: Variables, pickler: Pickler, value: Any) -> An
     logger = getattr(sys.modules.get("logging"), "Logger", ())  # it is pickled by name; `logs` sends its handlers
     stays = package in ("multiprocessing", "zcluster", "logging")
     if stays and not isinstance(value, (Contents, Evaluated, Reference, logger)):
-        return Unavailable, (f"a {type(value).__name__} of {package} is not available here. {REMEDY}",)
+        return pickler.placeholder(value, f"this object of {package} belongs to the program's process")
     if is_query_class(type(value)):
         pickler.code.append(type(value))
         return pickler.reduce(value) if pickler.name_of(value) else reduce_to_dictionary(value)

@@ -19,6 +19,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from zcluster.tasks.shipping.pickling.bytecode import analyze
+from zcluster.tasks.shipping.pickling.lazy_imports import peek
 from zcluster.tasks.shipping.pickling.value_types import ABSENT, PLAIN, own_attributes
 
 ALTERNATIVES_MAX: Final = 64
@@ -93,7 +94,7 @@ def has_kind(values: Iterable[Value], kind: Kind) -> bool:
 
 
 def variable(namespace: dict[str, Any], name: str) -> Value:
-    return Value(Kind.OBJECT, namespace.get(name, ABSENT), (Step(id(namespace), name),))
+    return Value(Kind.OBJECT, peek(name, namespace.get(name, ABSENT)), (Step(id(namespace), name),))
 
 
 def cell_content(cell: types.CellType) -> Value:
