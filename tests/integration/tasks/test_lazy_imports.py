@@ -208,6 +208,21 @@ def test_assignment_reaches_a_class_that_a_library_offers_lazily(tmp_path: Path)
     program(tmp_path, text, library="lazy from config import Settings", config=CONFIG)
 
 
+def test_assignment_through_a_lazy_import_counts_only_once_it_has_run(tmp_path: Path) -> None:
+    text = """
+        import os
+        os.environ["ZCLUSTER_LIBRARIES"] = "library,config"
+        import library
+        def patch(): library.Settings.level = library.RATE = 4
+        def read(): return library.Settings.level, library.RATE
+        if __name__ == "__main__":
+            assert run(read) == (1, 1) and not loaded("config")
+            patch()
+            assert run(read) == (4, 4)
+    """
+    program(tmp_path, text, library="lazy from config import RATE, Settings", config=CONFIG)
+
+
 def test_module_that_is_loaded_between_submits_is_followed(tmp_path: Path) -> None:
     text = """
         import work

@@ -155,7 +155,7 @@ def title_of(module: str, path: SlotPath) -> str:
 
 
 def value_at(module: Any, path: SlotPath) -> Any:
-    """Return the value at the end of a path, or ABSENT."""
+    """Return the value at the end of a path, or ABSENT. In the program, an unresolved lazy import counts as absent."""
     value = module
     try:
         if IMPORTED in path:

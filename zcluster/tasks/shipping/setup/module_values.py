@@ -54,7 +54,7 @@ from zcluster.tasks.shipping.globals.reach import track_code, track_names
 from zcluster.tasks.shipping.globals.variables import LIGHT_BYTES_MAX, Variables
 from zcluster.tasks.shipping.pickling.bytecode import uses
 from zcluster.tasks.shipping.pickling.classes import is_defined_by_program
-from zcluster.tasks.shipping.pickling.lazy_imports import peek, statement_of
+from zcluster.tasks.shipping.pickling.lazy_imports import is_waiting, peek, statement_of
 from zcluster.tasks.shipping.pickling.mocks import is_mock
 from zcluster.tasks.shipping.pickling.modules import is_importable, original_name
 from zcluster.tasks.shipping.pickling.pickler import FINGERPRINT, GLOBAL, Contents, Pickler, Root
@@ -184,7 +184,8 @@ class ValueReader:
         if value is value_at(self.module, path):  # not a property that makes a new object each time
             entry.detector.add_part(functools.partial(value_at, path=path), self.module, value)
         if value is ABSENT:
-            entry.slots[path] = Slot(Action.DELETE, b"", True)
+            if not any(is_waiting(value_at(self.module, path[:at]), str(step)) for at, step in enumerate(path)):
+                entry.slots[path] = Slot(Action.DELETE, b"", True)
         elif is_mock(value):
             self._add_pickle(entry, path, value, Slot(Action.REPLACE, b"", True, MOCK))
         elif original_name(value) == (self.name, ".".join(map(str, path))):
