@@ -201,7 +201,9 @@ def test_a_released_cluster_is_upgraded_from_a_new_environment(tmp_path: Path, r
         assert json.loads(new.command("status", "--json"))["outdated"] == {}
 
 
-@pytest.mark.parametrize("release", [one for one in ROLLING if one.number == "0.12.0"], ids=lambda release: release.number)
+@pytest.mark.parametrize(
+    "release", [one for one in ROLLING if one.number == "0.12.0"], ids=lambda release: release.number
+)
 def test_older_nodes_keep_cuts_and_refuse_drops(tmp_path: Path, private_home: Path, release: Release) -> None:
     def cuts_at(node: str) -> set[str | None]:
         cluster.wait(node, WAIT_S)

@@ -25,7 +25,7 @@ Page[bytes].limit = 3
 def make(kind): return Page[eval(kind)](items=[])
 def judge(kind, page): return type(page) is Page[eval(kind)]
 def judge_others(item): return isinstance(item.children, Page[Item]), issubclass(Numbers, Page[int]), Page[bytes].limit
-def main():
+if __name__ == "__main__":
     page = Page[float](items=[1])
     assert run(lambda page: (isinstance(page, Page[float]), page), page) == (True, page)
     assert type(run(lambda: Page[bool](items=[]))) is Page[bool]  # the runner makes it first
@@ -36,7 +36,6 @@ def main():
         assert judge(kind, run(make, kind)) and run(judge, kind, make(kind)) and judge(kind, run(make, kind)), kind
     assert run(judge_others, Item(children={"items": [{}]})) == (True, True, 3)
     assert run(lambda: Page[int](items=["1"]).items) == Page[int](items=["1"]).items == [1]
-main()
 """
 
 

@@ -84,7 +84,7 @@ def create(connection: Connection, address: PostgresAddress, *, end: str = "comm
 
 
 def _script(address: PostgresAddress, *names: str) -> str:
-    sources = "\n".join(files(__package__).joinpath(f"{name}.sql").read_text() for name in names)
+    sources = "\n".join(files(__package__).joinpath(f"{name}.sql").read_text("utf-8") for name in names)
     sources = sources.replace("create function", "create or replace function")
     return f'set local search_path = "{address.schema}"; {sources} select configure_functions(current_schema());'
 

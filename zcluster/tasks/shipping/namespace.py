@@ -48,7 +48,7 @@ from zcluster.tasks.shipping.definitions import (
     UnpackedDefinition,
 )
 from zcluster.tasks.shipping.globals.binding import Binder
-from zcluster.tasks.shipping.pickling import classes, markers, rebuild
+from zcluster.tasks.shipping.pickling import classes, links, markers, rebuild
 from zcluster.tasks.shipping.pickling.modules import (
     enter_script,
     forget_old_scripts,
@@ -184,11 +184,11 @@ class Namespace:
         """Run one call with the pickled arguments in `data` and `buffers`. Never raises."""
         if self._checks_files and self._has_edited_modules():
             self._reimport()
-        self._binder.drop_unfinished_classes()  # of the last call's arguments
         function = self._functions.get(function_key) if context_key == self._context_key else None
-        if function is None:
+        if function is None or self._binder.count_unfinished_classes():
             self.on_prepare()
             try:
+                self._binder.drop_unfinished_classes()  # of the last call's arguments
                 function = self._load_function(function_key, context_key)
             except BaseException as error:
                 return calls.failed_call(error)
@@ -258,6 +258,7 @@ class Namespace:
         if Kind.EARLIER in others and not self._has_entered_earlier:
             self._enter_earlier(others[Kind.EARLIER][0])
         self._functions.clear()
+        links.unmerged.clear()
         self._context_key = b""
         self._binder.current = current
         self._binder.has_initializer = self._setup.keep_ours = Kind.INITIALIZER in others

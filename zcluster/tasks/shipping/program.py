@@ -331,6 +331,7 @@ class Program(BasicProgram):
             may_stop = not any(holds_lock() for holds_lock in lock_checks)
             with _lock:
                 waits.reading.begin()
+                self._variables.aliases.begin_submit()
                 waits.reading.stoppable = threading.get_ident() if may_stop else 0
                 try:
                     result = work(*args)
@@ -581,7 +582,9 @@ class Program(BasicProgram):
                 *(one for held in variables.values() for one in held.handles),
             ]
             detector = self._setup.follow([*code, *(one for holder in holders for one in holder.code)], with_settings)
-            if set(read_by_setup).issuperset(self._setup.reads):
+            if set(read_by_setup).issuperset(self._setup.reads) and self._variables.aliases.outdated.isdisjoint(
+                variables
+            ):
                 return detector
 
     def _find_target(self, function: Callable[..., Any]) -> Target:

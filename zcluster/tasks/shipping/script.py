@@ -493,6 +493,7 @@ def _installed_into(directory: str) -> set[str]:
     with suppress(OSError):
         for name in os.listdir(directory):
             if name.endswith(".dist-info"):
-                with suppress(OSError), open(os.path.join(directory, name, "RECORD"), errors="replace") as file:
+                record = os.path.join(directory, name, "RECORD")
+                with suppress(OSError), open(record, encoding="utf-8", errors="replace") as file:
                     names.update(line.partition(",")[0].partition("/")[0] for line in file)
     return names

@@ -10,7 +10,8 @@ before a task that uses reflection. A runner that is a fork of the program start
 only those that have changed since.
 
 A task's change to a global lasts until the program assigns that name again. If the program changes the object in place
-instead, the two changes are merged (`merging`). A global that the initializer has assigned stays the runner's own.
+instead, the two changes are merged (`merging`). A global that the runner has not changed is simply replaced by the
+program's. One that the initializer has assigned stays the runner's own.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ from zcluster.tasks.shipping.definitions import SERIAL_BYTES, GlobalName, Kind, 
 from zcluster.tasks.shipping.globals import merging
 from zcluster.tasks.shipping.pickling import markers, rebuild
 from zcluster.tasks.shipping.pickling.lazy_imports import is_or_gives
+from zcluster.tasks.shipping.pickling.links import Links, unmerged
 from zcluster.tasks.shipping.pickling.modules import current_script, globals_of, is_importable, is_script, refilled
 from zcluster.tasks.shipping.pickling.placeholders import REMEDY, Unavailable, is_unavailable, unavailable_class
-from zcluster.tasks.shipping.pickling.rebuild import cell_content
-from zcluster.tasks.shipping.pickling.value_types import ABSENT, PLAIN
+from zcluster.tasks.shipping.pickling.value_types import ABSENT
 
 if TYPE_CHECKING:
     from zcluster.tasks.shipping.globals.inherited import Inheritance
@@ -45,6 +46,19 @@ _PICKLE_HEAD_BYTES: Final = 200
 class _BuiltFunction(NamedTuple):
     serial: int
     function: Any
+
+
+class _Loaded(NamedTuple):
+    """What a runner keeps of the pickle of a global.
+
+    Attributes:
+        base: the definition, if the next one is to be merged against it.
+        origins: for each global that the pickle names, the `base` and the `links.named` that it had at that time.
+    """
+
+    base: UnpackedDefinition | None
+    links: Links
+    origins: dict[GlobalName, tuple[UnpackedDefinition, dict[GlobalName, Any]]]
 
 
 class Binder:
@@ -79,13 +93,11 @@ class Binder:
         self._loaded_twice: set[GlobalName] = set()
         self._functions: dict[GlobalName, _BuiltFunction] = {}
         self._scattered: dict[bytes, Any] = {}
-        self._merge_bases: dict[GlobalName, UnpackedDefinition] = {}  # the next definition is merged against these
+        self._loaded: dict[GlobalName, _Loaded] = {}
+        self._values: dict[GlobalName, Any] = {}  # the data that was bound, whatever tasks have assigned since
         self._initialized = False
         self._own: dict[str, str] = {}  # the variables that the initializer has assigned, each with its script
         self._deferred: list[list[GlobalName]] = []  # for each class being built: the globals that its methods read
-        self._tokens: dict[GlobalName, dict[int, Any]] = {}  # the shared objects in each global, by token
-        self._loading: list[dict[int, Any] | None] = []  # the same for globals being loaded; None for a mere copy
-        self._filled_cells: set[int] = set()
         if inheritance is not None:
             for name, value in inheritance.values.items():
                 if type(value) is types.FunctionType and not is_importable(value):
@@ -143,14 +155,14 @@ class Binder:
         self._scattered.pop(key, None)
 
     def forget_modules(self, gone: set[str]) -> None:
-        for table in (self._bound, self._functions, self._merge_bases, self._tokens):
+        for table in (self._bound, self._functions, self._loaded, self._values):
             for name in [name for name in table if name.module in gone]:
                 del table[name]
 
     def reset(self) -> None:
         """Forget everything that was bound, because the modules that held it are being replaced."""
         self._initialized = False
-        for table in (self._bound, self._functions, self._scattered, self._merge_bases, self._tokens, self._own):
+        for table in (self._bound, self._functions, self._scattered, self._loaded, self._values, self._own):
             table.clear()
 
     # -- called while unpickling; `rebuild.Receiver` documents each ---------------------------------------------------
@@ -169,15 +181,18 @@ class Binder:
                     self._loaded_twice.discard(name)
                 self._on_bound()
 
-    def need_now(self, name: GlobalName) -> None:
+    def need_now(self, name: GlobalName) -> Any:
         """Bind a global. If it is being bound and has no object yet, try once to get one by loading it again."""
         # A class may be in the registry of its own base. The base exists by then, so a second load gets further.
         if name in self._binding and name not in self._made and name not in self._loaded_twice:
             self._loaded_twice.add(name)
             definition = self.current[name]
             if definition.kind in (Kind.GLOBAL, Kind.DATA) and b"make_" in _head(definition):
-                self._load(definition.data, {})
+                rebuild.load(definition.data, Links())
         self.need((name,))
+        if name in self._made:  # a cycle
+            self._loaded[name].links.pinned.add(id(self._made[name]))
+        return self._values.get(name, ABSENT)
 
     def need_soon(self, names: Iterable[GlobalName]) -> None:
         """Bind these globals now or, while a class is being built, at its `end_class`."""
@@ -209,14 +224,15 @@ class Binder:
         return len(self._deferred)
 
     def drop_unfinished_classes(self, count: int = 0) -> None:
-        del self._deferred[count:]
+        while len(self._deferred) > count:
+            self.end_class()
 
     def made(self, name: GlobalName, serial: int, value: Any) -> Any:
         """Assign an object that is still being unpickled to its global, and return the object to use.
 
         Nothing is assigned while a mere copy is loaded. If a global is loaded twice, the first object wins.
         """
-        if self._loading and self._loading[-1] is None:
+        if rebuild.is_loading_past():
             return value
         if name in self._binding:  # a function is named with the module of its globals, which may be another
             value = self._made.setdefault(name, value)
@@ -229,28 +245,11 @@ class Binder:
         built = self._functions.get(name)
         return built.function if built is not None and built.serial == serial else None
 
-    def shared(self, token: int, copy: Any) -> Any:
-        """Return the object that any global already has under this token, or else register and return `copy`."""
-        own = self._loading[-1] if self._loading else None
-        if own is None:
-            return copy
-        if token not in own:
-            tables = (*self._tokens.values(), *self._loading)
-            own[token] = next((table[token] for table in tables if table and token in table), copy)
-        if own[token] is not copy and type(copy) is types.CellType and cell_content(own[token]):
-            self._filled_cells.add(id(own[token]))
-        return own[token]
-
-    def is_filled(self, cell: types.CellType) -> bool:
-        """Return whether `shared` has found this cell with content already, and clear that mark."""
-        filled = id(cell) in self._filled_cells
-        self._filled_cells.discard(id(cell))
-        return filled
-
     def merged(self, ours: Any, base: Any, theirs: Any) -> Any:
-        if type(theirs) not in PLAIN and any(theirs is one for one in vars(sys.modules["__main__"]).values()):
-            return theirs  # a global, which is merged under its own name
-        return merging.merge(ours, base, theirs, self.has_initializer)
+        links = rebuild.loading.links or Links()
+        if merging.alike(base, ours, None, links.earlier):
+            return theirs
+        return merging.merge(ours, base, theirs, self.has_initializer, links)
 
     def scattered(self, key: bytes) -> Any:
         if key not in self._scattered:
@@ -262,9 +261,14 @@ class Binder:
         """Assign or delete one global as its definition says. A value that fails to load becomes a placeholder."""
         name, inheritance = definition.name, self._inheritance
         namespace, variable = globals_of(name.module), name.variable
+        given = self._values.pop(name, ABSENT)
         if variable in self._own and is_script(name.module):
             with suppress(KeyError):  # a pool may serve many runs of a page
-                namespace[variable] = globals_of(self._own[variable])[variable]
+                own = globals_of(self._own[variable])[variable]
+                if definition.kind == Kind.DATA and len(definition.blob) <= MERGED_BYTES_MAX:
+                    with suppress(Exception):  # other globals may hold the program's object
+                        self._load_global(definition, given)
+                namespace[variable] = own
         elif definition.kind == Kind.INHERITED:
             if inheritance is not None and self._bound.get(name, definition.key) != definition.key:
                 namespace[variable] = inheritance.values[name]  # a late task of an earlier context
@@ -287,29 +291,55 @@ class Binder:
 
     def _load_global(self, definition: UnpackedDefinition, ours: Any) -> Any:
         """Return the program's value, merged with `ours` if the program has changed the same object in place."""
-        name, previous = definition.name, self._merge_bases.pop(definition.name, None)
+        name, inheritance, links = definition.name, self._inheritance, Links()
+        previous = self._loaded.get(name)
+        links.follow(previous.links if previous else Links(inheritance.values if inheritance else {}))
         mergeable = self.has_initializer or len(definition.blob) <= MERGED_BYTES_MAX
-        if definition.kind in (Kind.DATA, Kind.IMPORTED) and mergeable:
-            self._merge_bases[name] = definition
+        is_base = definition.kind in (Kind.DATA, Kind.IMPORTED) and mergeable
+        loaded = self._loaded[name] = _Loaded(definition if is_base else None, links, {})
         if definition.kind == Kind.IMPORTED:
-            return self._load_imported(definition, previous)
+            return self._load_imported(definition, previous.base if previous else None)
         base, in_place = ABSENT, False
         if definition.kind == Kind.DATA and ours is not ABSENT:
-            serial = definition.blob[-SERIAL_BYTES:]
-            inheritance = self._inheritance
-            in_place = inheritance is not None and inheritance.serials.get(name) == int.from_bytes(serial)
+            in_place = inheritance is not None and inheritance.serials.get(name) == _serial(definition)
             with suppress(Exception):  # without a base, the program's value replaces ours
-                if previous is not None and previous.kind == Kind.DATA and previous.blob[-SERIAL_BYTES:] == serial:
-                    base = self._load(previous.data, None)
-                    previous.release_pages()
+                if previous is not None and previous.base is not None and _serial(previous.base) == _serial(definition):
+                    base = self._load_past(previous.base, previous)
                 elif inheritance is not None and in_place and mergeable:
                     base = inheritance.snapshots[name].copy()
-        tokens: dict[int, Any] = {}
-        theirs = self._load(definition.data, tokens)
-        self._tokens[name] = tokens
+        value = rebuild.load(definition.data, links)
+        links.foreign.discard(id(links.named.get(name)))  # a value that holds itself
+        for other in (links.named.keys() & self._loaded.keys()) - {name}:
+            origin, inner, _ = self._loaded[other]
+            if origin is not None:
+                loaded.origins[other] = origin, inner.named
+            if id(links.named[other]) in links.pinned:  # a merge may look into it
+                links.foreign |= inner.foreign
+                links.pinned |= {*inner.pinned, *map(id, inner.tokens.values())}
+        if base is ABSENT and definition.kind == Kind.DATA and id(value) not in links.foreign:
+            unmerged.add(id(value))
         if base is not ABSENT and (in_place or not merging.alike(base, ours)):
-            theirs = merging.merge(ours, base, theirs, self.has_initializer)
-        return merging.refill(ours, theirs) if in_place else theirs  # inherited objects may hold a reference to it
+            value = merging.merge(ours, base, value, self.has_initializer, links)
+        if in_place:
+            value = merging.refill_unless_shared(ours, value, links)  # a library may hold a reference to it
+        if is_base and len(definition.blob) <= MERGED_BYTES_MAX:  # a task may assign the name to free a larger one
+            self._values[name] = value
+        return value
+
+    def _load_past(self, base: UnpackedDefinition, previous: _Loaded) -> Any:
+        """Return a global as it was last sent, with the objects that its references led to at that time.
+
+        Another global's changes are merged under its own name. But if the program has since given that name to another
+        object, as a loop does with its variable, they are merged here, which needs a copy of that global's past too.
+        """
+        named = dict(previous.links.named)
+        for other, (origin, inner) in previous.origins.items():
+            if origin.kind == Kind.DATA and _serial(self.current.get(other, origin)) != _serial(origin):
+                named[other] = rebuild.load(origin.data, Links(inner))
+                origin.release_pages()
+        value = rebuild.load(base.data, Links(named))
+        base.release_pages()
+        return value
 
     def _load_imported(self, definition: UnpackedDefinition, previous: UnpackedDefinition | None) -> Any:
         """Return the object that an imported module holds, with the program's changes to its content."""
@@ -321,14 +351,16 @@ class Binder:
         if not content:
             return ours
         globals_of(definition.name.module)[definition.name.variable] = base = ours
-        if previous is None and (self._initialized or imported in refilled):
-            return ours  # it may already hold changes of the initializer or of a task
+        if imported in refilled:
+            return ours  # the state of its module brings the changes, which a second merge would repeat
+        if previous is None and self._initialized:
+            return ours  # it may already hold changes of the initializer
         try:
             if previous is not None and previous.kind == Kind.IMPORTED:
                 previous_name, previous_content = pickle.loads(previous.data)
                 if previous_name == imported and previous_content:
-                    base = self._load(previous_content, None)
-            theirs = self._load(content, None)
+                    base = rebuild.load(previous_content, Links({}))
+            theirs = rebuild.load(content)
         except Exception:
             if self._is_kept(imported):
                 return ours
@@ -336,13 +368,10 @@ class Binder:
         keep_ours = self.has_initializer and base is not ours
         return merging.refill(ours, merging.merge(ours, base, theirs, keep_ours))
 
-    def _load(self, data: bytes | memoryview, tokens: dict[int, Any] | None) -> Any:
-        """Unpickle a global and collect its shared objects in `tokens`; with None, make a copy that binds no name."""
-        self._loading.append(tokens)
-        try:
-            return rebuild.load(data)
-        finally:
-            self._loading.pop()
+
+def _serial(definition: UnpackedDefinition) -> int:
+    """Return the number that stays the same while the program changes an object in place; 0 if this is no data."""
+    return int.from_bytes(definition.blob[-SERIAL_BYTES:]) if definition.kind == Kind.DATA else 0
 
 
 def _head(definition: UnpackedDefinition) -> bytes:

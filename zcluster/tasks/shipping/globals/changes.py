@@ -23,15 +23,16 @@ import enum
 import pickle
 import sys
 import types
-from collections.abc import Callable, Mapping, Sized
+from collections.abc import Callable, Container, Mapping, Sized
 from itertools import count, repeat
 from operator import attrgetter, call, is_
 from typing import Any, Final
 
+from zcluster.tasks.shipping.globals.contents import mutable_objects
 from zcluster.tasks.shipping.pickling.modules import has_borrowed_name, is_importable
 from zcluster.tasks.shipping.pickling.plain import Keep, dump_plain, is_being_changed
 from zcluster.tasks.shipping.pickling.special_types import reduce_decorated
-from zcluster.tasks.shipping.pickling.value_types import ABSENT, PLAIN
+from zcluster.tasks.shipping.pickling.value_types import ABSENT, PLAIN, has_identity
 
 LONG_ENTRIES: Final = 1000
 """A container of plain values with more entries is compared without pickling it."""
@@ -51,12 +52,19 @@ class PickleSnapshot:
 
     Args:
         checksum: see `pages.Memory`.
+        closed: the `id` of each object that `dump` does not look into. None if `dump` accepts only the value itself.
     """
 
-    __slots__ = ("_memory", "data", "dump", "value")
+    __slots__ = ("_memory", "_pickled", "data", "dump", "value")
 
-    def __init__(self, value: Any, dump: Fingerprint, checksum: bool = True) -> None:
-        self.value = value
+    def __init__(
+        self, value: Any, dump: Fingerprint, checksum: bool = True, closed: Container[int] | None = None
+    ) -> None:
+        self.value = self._pickled = value
+        if closed is not None and len(objects := mutable_objects([value], closed)) > has_identity(value):
+            # These are written as short references into the value. So the pickle changes if one of them gives way to an
+            # equal object, which a task can tell by `is`, or as a key of a dictionary.
+            self._pickled = value, list(objects.values())
         self.dump = dump
         self.data, views = self._take()
         self._memory = []
@@ -74,13 +82,13 @@ class PickleSnapshot:
                 views.append(view)
             return view.nbytes < TRACKED_BYTES
 
-        value = self.value
+        value = self._pickled
         is_buffer = type(value) is bytearray or type(value).__module__ == "array"
         return self.dump(pickle.PickleBuffer(value) if is_buffer else value, keep_inline), views
 
     def unchanged(self) -> bool:
         if self.dump is _plain_fingerprint:
-            return pickle.dumps(self.value, 5) == self.data
+            return pickle.dumps(self._pickled, 5) == self.data
         data, views = self._take()
         return data == self.data and all(
             memory.unchanged(view) for memory, view in zip(self._memory, views, strict=True)
@@ -92,7 +100,8 @@ class PickleSnapshot:
         Raises:
             Exception: Any error of unpickling, and always if the value has large buffers.
         """
-        return pickle.loads(self.data)
+        loaded = pickle.loads(self.data)
+        return loaded if self._pickled is self.value else loaded[0]
 
     @property
     def big(self) -> bool:
@@ -173,13 +182,13 @@ def snapshot(value: Any, by_value: Fingerprint) -> Snapshot:
     if has_borrowed_name(value):
         return PickleSnapshot(value, lambda one, keep: by_value(reduce_decorated(one)[2], keep))
     try:
-        taken = PickleSnapshot(value, _array_fingerprint)
+        taken = PickleSnapshot(value, _array_fingerprint, closed=())
     except Exception as error:
         if is_being_changed(error):
             raise
-        return PickleSnapshot(value, by_value)
+        return PickleSnapshot(value, by_value, closed=())
     has_arrays = b"zcluster" in taken.data or b"numpy" in taken.data
-    if not taken.big and not has_arrays and taken.data == pickle.dumps(value, 5):
+    if not taken.big and not has_arrays and taken.data == pickle.dumps(taken._pickled, 5):
         taken.dump = _plain_fingerprint  # faster
     return taken
 

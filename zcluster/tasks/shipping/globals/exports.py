@@ -93,7 +93,9 @@ class Exports:
     def name_of(self, value: Any) -> GlobalName | None:
         """Return the name under which a runner can import the value, or None."""
         kind = type(value)
-        if kind in _BY_VALUE or issubclass(kind, type):
+        if (kind in _BY_VALUE and (kind is not types.FunctionType or id(value) not in self.own)) or issubclass(
+            kind, type
+        ):
             return None
         if kind in BOUND_METHODS:
             return exported_method(value)

@@ -23,8 +23,9 @@ from zcluster.host import platform
 from zcluster.tasks.shipping.definitions import GlobalName
 from zcluster.tasks.shipping.globals import pages
 from zcluster.tasks.shipping.globals.changes import ChangeDetector, Snapshot
+from zcluster.tasks.shipping.globals.contents import class_data
 from zcluster.tasks.shipping.globals.lifetimes import can_hold_weakly
-from zcluster.tasks.shipping.pickling import classes, cloudpickle_internals
+from zcluster.tasks.shipping.pickling import caches, classes, cloudpickle_internals
 from zcluster.tasks.shipping.pickling.bytecode import analyze
 from zcluster.tasks.shipping.pickling.modules import goes_by_value, has_borrowed_name, is_importable, module_name
 from zcluster.tasks.shipping.pickling.pickler import ARGUMENT, Pickler
@@ -112,6 +113,11 @@ class Inheritance:
     def note_attribute(self, cls: type, name: str, detector: ChangeDetector) -> None:
         self._attributes.setdefault(id(cls), {})[name] = vars(cls)[name], detector
 
+    def unsurveyed_classes(self) -> list[type]:
+        """Return the program's unimportable classes that no global leads to directly, such as those in modules."""
+        others = [cls for key, cls in self._classes.items() if key not in self._attributes]
+        return [cls for cls in others if type(cls) is type and classes.is_defined_by_program(cls)]
+
     def surveyor(
         self, names: Mapping[int, GlobalName], keep: Keep | None, bytes_max: int | None = None, root: Any = None
     ) -> Pickler:
@@ -133,7 +139,7 @@ class Inheritance:
             return pickler.refer(name)
         if kind is types.FunctionType or issubclass(kind, type):
             pickler.code.append(value)
-            return self._survey_definition(pickler, value)
+            return self._survey_definition(pickler, value, value is root)
         if issubclass(kind, types.ModuleType):
             pickler.code.append(value)
             return self.keep(value, opaque=False)
@@ -146,7 +152,7 @@ class Inheritance:
                     return reduce_decorated(value)
         return self.keep(value, opaque=kind is not types.BuiltinFunctionType)
 
-    def _survey_definition(self, pickler: Pickler, value: Any) -> Any:
+    def _survey_definition(self, pickler: Pickler, value: Any, is_root: bool) -> Any:
         """Reduce a function or class by its `id`. For one of the script, add its parts, so that changes show."""
         reduced = self.keep(value, opaque=False)
         if is_importable(value):
@@ -157,11 +163,12 @@ class Inheritance:
                 pickler.reads.update((GlobalName(module, read), None) for read in analyze(value.__code__).reads)
             pickler.functions.append(value)
             return *reduced, ChangeDetector().add_function(value), None, None, ignore
+        data = None if is_root or not classes.is_defined_by_program(value) else class_data(value)
         if not goes_by_value(str(value.__module__)):
-            return reduced
+            return *reduced, data, None, None, ignore
         pickler.classes.append(value)
         parts = [part for attribute in vars(value).values() for part in _functions_in(attribute)]
-        return *reduced, [*value.__bases__, type(value), *parts], None, None, ignore
+        return *reduced, [*value.__bases__, type(value), *parts, data], None, None, ignore
 
     # -- after the fork ------------------------------------------------------------------------------------------------
     def let_go(self) -> None:
@@ -260,4 +267,4 @@ def _functions_in(attribute: Any) -> list[Any]:
         return [attribute]
     if kind not in (*_METHODS, functools._lru_cache_wrapper):
         return []
-    return [one for name in _METHOD_PARTS for one in _functions_in(getattr(attribute, name, None))]
+    return [one for name in _METHOD_PARTS for one in _functions_in(getattr(caches.watch(attribute), name, None))]

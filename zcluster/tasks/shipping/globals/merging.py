@@ -5,21 +5,33 @@
     theirs   {"submitted": 1}                       the value that is being sent
     merged   {"submitted": 1, "model": "loaded"}
 
-Parts that the program did not change remain the runner's own objects.
+The merged value shares its objects as the program's does. A part that the program did not change remains the runner's
+own object if that keeps the sharing. Otherwise the runner's changes go into the program's object.
 """
 
 from __future__ import annotations
 
 import _thread
 import collections
+import functools
 import io
 import itertools
 import operator
 import types
-from collections.abc import Iterable
+from collections.abc import Callable, Container
 from contextlib import suppress
 from typing import Any, Final
 
+from zcluster.tasks.shipping.globals import tensors
+from zcluster.tasks.shipping.globals.contents import (
+    DICTIONARIES,
+    class_data,
+    holds_itself,
+    is_unnamed_class,
+    members,
+    references,
+)
+from zcluster.tasks.shipping.pickling.links import Links, unmerged
 from zcluster.tasks.shipping.pickling.markers import adopted
 from zcluster.tasks.shipping.pickling.mocks import is_mock
 from zcluster.tasks.shipping.pickling.modules import has_borrowed_name, is_importable
@@ -27,7 +39,9 @@ from zcluster.tasks.shipping.pickling.placeholders import is_unavailable
 from zcluster.tasks.shipping.pickling.special_types import reduce_decorated
 from zcluster.tasks.shipping.pickling.value_types import (
     ABSENT,
+    CONTAINERS,
     PLAIN,
+    has_identity,
     is_frozen,
     is_plain_instance,
     is_python_instance,
@@ -37,15 +51,18 @@ from zcluster.tasks.shipping.pickling.value_types import (
 
 _LOCKS: Final = (_thread.LockType, _thread.RLock)
 _RANDOM_MODULES: Final = ("_random", "numpy.random.")
-_DICTIONARIES: Final = (dict, collections.OrderedDict, collections.defaultdict, collections.Counter)
 _Compared = dict[tuple[int, int], tuple[bool, Any, Any]]
 """By the ids of two objects: whether they are alike so far, and the objects, which keeps their ids unique."""
 
 
-def alike(old: Any, new: Any, seen: _Compared | None = None) -> bool:
-    """Return whether two values have the same content. A placeholder in `new` matches any real object."""
+def alike(old: Any, new: Any, seen: _Compared | None = None, ignored: Container[int] = ()) -> bool:
+    """Return whether two values have the same content. A placeholder in `new` matches any real object.
+
+    Args:
+        ignored: the `id` of each object in `new` that matches anything.
+    """
     kind = type(old)
-    if old is new:
+    if old is new or id(new) in ignored:
         return True
     if kind not in PLAIN and is_unavailable(new):
         return not is_mock(old) and old is not ABSENT
@@ -65,8 +82,8 @@ def alike(old: Any, new: Any, seen: _Compared | None = None) -> bool:
         and old.__globals__ is not new.__globals__
     ):
         return False
-    if kind is types.ModuleType or isinstance(old, type):
-        return _is_same_definition(old, new)
+    if kind is types.ModuleType or (isinstance(old, type) and not _is_same_definition(old, new)):
+        return False
     if kind.__module__ == "sqlalchemy.sql.schema" and kind.__name__ in ("Table", "Column"):
         return str(old) == str(new)  # a copy has other caches, and would be a second table in a query
     seen = {} if seen is None else seen
@@ -80,16 +97,19 @@ def alike(old: Any, new: Any, seen: _Compared | None = None) -> bool:
         old_parts, new_parts = _parts(old), _parts(new)
     except Exception:
         old_parts, new_parts = [], [ABSENT]
-    if len(old_parts) != len(new_parts) or not all(map(alike, old_parts, new_parts, itertools.repeat(seen))):
+    results = map(alike, old_parts, new_parts, itertools.repeat(seen), itertools.repeat(ignored))
+    if len(old_parts) != len(new_parts) or not all(results):
         seen[pair] = False, old, new
     return seen[pair][0]
 
 
 def _is_same_definition(old: Any, new: Any) -> bool:
     """Match classes by name: one that a module creates without an importable name arrives as a second class."""
-    if not isinstance(old, type) or old.__module__ == "__main__" or is_importable(old) or is_importable(new):
-        return False
-    return (old.__module__, old.__qualname__) == (new.__module__, new.__qualname__)
+    return (
+        is_unnamed_class(old)
+        and is_unnamed_class(new)
+        and (old.__module__, old.__qualname__) == (new.__module__, new.__qualname__)
+    )
 
 
 def _parts(value: Any) -> list[Any]:
@@ -106,8 +126,11 @@ def _parts(value: Any) -> list[Any]:
     if kind is types.FunctionType:
         code = value.__code__
         defaults = value.__defaults__, value.__kwdefaults__, value.__globals__.get("__name__")
-        cells = [cell.cell_contents for cell in value.__closure__ or ()]
-        return [code.co_qualname, code.co_code, code.co_names, code.co_consts, *defaults, *cells]
+        return [code.co_qualname, code.co_code, code.co_names, code.co_consts, *defaults, *(value.__closure__ or ())]
+    if kind is types.CellType:
+        return [value.cell_contents]
+    if issubclass(kind, type):
+        return [class_data(value)]
     if kind is types.CodeType:
         return [value.co_code, value.co_names, value.co_consts]
     if kind is types.MethodType:
@@ -120,69 +143,97 @@ def _parts(value: Any) -> list[Any]:
         return [dict(value)]
     if is_query_class(kind):
         return [vars(value)]
+    if tensors.is_tensor(value):
+        return tensors.content(value)
     reduced = value.__reduce_ex__(4)
     if isinstance(reduced, str):
         return [reduced, reduce_decorated(value)[2] if "__qualname__" in own_attributes(value) else None]
     return [*reduced[:3], *(list(items or ()) for items in reduced[3:5])]
 
 
-def merge(ours: Any, base: Any, theirs: Any, keep_ours: bool = False) -> Any:
+def merge(
+    ours: Any,
+    base: Any,
+    theirs: Any,
+    keep_ours: bool = False,
+    links: Links | None = None,
+    claim: Callable[[dict[int, Any]], bool] = lambda _: True,
+) -> Any:
     """Return `theirs` with the changes of `ours`, or `ours` if the program has changed nothing. Modifies `theirs`.
 
     Args:
         keep_ours: where both sides have changed the same part, the runner's change wins instead of the program's.
+        links: what `theirs` shares with other values. A token moves to the runner's object if that stays.
+        claim: returns whether some objects of the runner, given by `id`, are free to stand for parts of this value.
     """
-    merger = _Merge(keep_ours)
+    links = links or Links()
+    merger = _Merge(ours, theirs, keep_ours, links, claim)
     merged = merger.value(ours, base, theirs)
-    if merged is not ours and merger.kept:
-        _share_again(merged, merger.kept)
+    if ours is not base:
+        unmerged.difference_update(merger.results)
+    links.move({key: result for key, (result, _) in merger.results.items()})
     return merged
 
 
-def _share_again(merged: Any, kept: list[tuple[Any, Any]]) -> None:
-    """Let new references to an old part, as after `rows.append(rows[0])`, lead to the object that the runner has kept.
-
-    Args:
-        kept: each part of the runner's in `merged`, with the program's that it stands for.
-    """
-    seen, holders = {id(merged), *(id(ours) for ours, _ in kept)}, [merged]
-    places: dict[int, list[tuple[Any, Any]]] = {}
-    for holder in holders:
-        for key, part in _members(holder).items():
-            if type(holder) is not tuple:
-                places.setdefault(id(part), []).append((holder, key))
-            if id(part) not in seen:
-                seen.add(id(part))
-                holders.append(part)
-    seen.clear()
-    for ours, theirs in kept if len(holders) > 1 else ():
-        if ours is not theirs and type(ours) is type(theirs) and id(theirs) not in seen:
-            seen.add(id(theirs))
-            if id(theirs) in places and alike(ours, theirs):
-                for holder, key in places[id(theirs)]:
-                    (holder if isinstance(holder, list | dict) else vars(holder))[key] = ours
-            own = _members(ours)
-            kept += [(own[key], part) for key, part in _members(theirs).items() if key in own]
-
-
-def _members(value: Any) -> dict[Any, Any]:
-    """Return the items or attributes of a value that are mutable, by their index, key or name."""
-    items: Iterable[tuple[Any, Any]] = ()
-    if type(value) in (list, tuple):
-        items = enumerate(value)
-    elif type(value) in _DICTIONARIES:
-        items = value.items()
-    elif is_plain_instance(value) and not isinstance(value, list | dict):
-        items = vars(value).items()
-    return {key: part for key, part in items if type(part) not in PLAIN and not is_frozen(part) and is_frozen(key)}
+def refill_unless_shared(ours: Any, theirs: Any, links: Links) -> Any:
+    """Do `refill` with a value that was just loaded, unless some object refers to that value already."""
+    if id(theirs) in links.pinned or id(theirs) in links.foreign or holds_itself(theirs, links.foreign):
+        return theirs
+    filled = refill(ours, theirs)
+    links.move({id(theirs): filled})
+    return filled
 
 
 class _Merge:
-    def __init__(self, keep_ours: bool) -> None:
-        self.kept: list[tuple[Any, Any]] = []  # see `_share_again`
-        self._keep_ours = keep_ours
-        self._visited: set[int] = set()
+    def __init__(
+        self, ours: Any, theirs: Any, keep_ours: bool, links: Links, claim: Callable[[dict[int, Any]], bool]
+    ) -> None:
+        self.results: dict[int, tuple[Any, Any]] = {}  # by the `id` of a part of `theirs`: its result, and the part
+        self._keep_ours, self._claim = keep_ours, claim
         self._compared: _Compared = {}
+        self._foreign, self._fixed = links.foreign, links.foreign | links.pinned
+        self._linked = links.earlier.copy()  # the runner's objects that other places hold too, or have taken
+        self._slots: dict[type, Any] = {}  # see `members`
+        self._sides = (ours, links.earlier - {id(ours)}), (theirs, links.foreign)
+
+    @functools.cached_property
+    def _counts(self) -> list[collections.Counter[int]]:
+        """How often `ours` and `theirs` refer to each of their objects."""
+        return [collections.Counter(map(id, references([value], closed))) for value, closed in self._sides]
+
+    def _keep(self, ours: Any, theirs: Any) -> bool:
+        """Let the runner's part stand for the program's, if nothing else refers into either, and both share alike."""
+        pairs: dict[int, tuple[Any, Any]] = {}
+        todo, met = [(ours, theirs)], []
+        for pair in todo:
+            own, given = pair
+            if own is given:
+                continue
+            parts = members(given, self._slots)
+            if type(given) not in CONTAINERS and is_frozen(given):
+                if is_unnamed_class(given) and not self._alike(own, given):  # the base has this class as it is now
+                    return False
+                if not parts and not has_identity(given) and id(given) not in self._foreign:
+                    continue
+            first = pairs.setdefault(id(given), pair)
+            if first[0] is not own or id(given) in self._fixed or id(own) in self._linked:
+                return False
+            met.append(id(given))
+            if parts and first is pair:
+                own_parts = members(own, self._slots)
+                todo += [(own_parts[key], part) for key, part in parts.items() if key in own_parts]
+        kept = {id(own): own for own, _ in pairs.values()}
+        if len(kept) < len(pairs):
+            return False
+        if theirs is not self._sides[1][0]:
+            our_counts, their_counts = self._counts
+            for key, count in collections.Counter(met).items():
+                if their_counts[key] > count or our_counts[id(pairs[key][0])] > count:
+                    return False
+        if not self._claim(kept):
+            return False
+        self.results.update(pairs)
+        return True
 
     def _alike(self, old: Any, new: Any) -> bool:
         """Like `alike`, but without comparing again what many parts refer to."""
@@ -195,8 +246,12 @@ class _Merge:
 
     def value(self, ours: Any, base: Any, theirs: Any, is_deep: bool = True) -> Any:
         """Return the merged version of one value. ABSENT stands for an entry that a side does not have."""
-        if id(theirs) in self._visited or (base is theirs and type(theirs) is type(ours) and not is_frozen(theirs)):
-            return theirs  # merged already, or another global, which is merged under its own name
+        if id(theirs) in self.results:
+            return self.results[id(theirs)][0]
+        is_foreign = id(theirs) in self._foreign
+        is_linked = id(ours) in self._linked
+        if ours is theirs or (is_foreign and is_linked) or (ours is base and (is_linked or id(theirs) in self._fixed)):
+            return theirs  # it is merged under its own name, or with the first global that holds it
         if (
             type(ours) is not type(theirs)
             and type(ours).__qualname__ == type(theirs).__qualname__
@@ -204,34 +259,73 @@ class _Merge:
             and not is_importable(type(ours))
         ):
             return theirs  # its module was reloaded
-        if self._alike(base, theirs) or (ours is not base and self._alike(ours, theirs)):
-            if type(ours) not in PLAIN:
-                self.kept.append((ours, theirs))
+        is_unchanged = self._alike(base, theirs)
+        if not is_unchanged and ours is not base and self._alike(ours, theirs):  # both have made the same change
+            is_unchanged, base = True, ours
+        if is_unchanged and (type(theirs) in PLAIN or theirs is ABSENT or self._keep(ours, theirs)):
             return ours
         kind = type(theirs)
-        if kind is tuple is type(ours) is type(base) and len(ours) == len(base) == len(theirs):
-            return tuple(map(self.value, ours, base, theirs))
-        if is_deep and kind is type(ours) is type(base) and not is_frozen(theirs) and id(theirs) not in adopted:
-            self._visited.add(id(theirs))
-            if kind in _DICTIONARIES and all(map(is_frozen, theirs)):
-                return self._mapping(ours, base, theirs)
-            if kind is list:
-                return self._list(ours, base, theirs)
-            if kind is set and all(map(is_frozen, theirs)):
-                added, removed = ours - base, base - ours
-                theirs.difference_update(removed)
-                theirs.update(added)
-                return theirs
-            has_caches = kind.__module__.startswith("pandas") or is_query_class(kind)
-            if is_plain_instance(theirs) and not has_caches:
-                # The parts of a decorator's cache must agree with each other, so each attribute comes from one side.
-                self._mapping(vars(ours), vars(base), vars(theirs), is_deep=not has_borrowed_name(theirs))
-                return theirs
-            self._visited.discard(id(theirs))
-        return ours if self._keep_ours and not self._alike(base, ours) else theirs
+        if kind is tuple is type(ours) is type(base) and len(ours) == len(base) == len(theirs) and not is_foreign:
+            items = tuple(map(self.value, ours, base, theirs))
+            return theirs if all(map(operator.is_, items, theirs)) else items
+        is_open = is_deep and not is_foreign and not is_frozen(theirs) and id(theirs) not in adopted
+        if is_open and kind is type(ours) is type(base) and (merge_parts := self._way_to_merge(ours, base, theirs)):
+            self.results[id(theirs)] = theirs, theirs
+            self._linked.add(id(ours))
+            self.results[id(theirs)] = merge_parts(ours, base, theirs), theirs
+            return self.results[id(theirs)][0]
+        if is_deep and not is_foreign and kind is type(ours) is type(base) and self._merge_inside(ours, base, theirs):
+            return theirs
+        if is_unchanged:  # the runner may have changed it, or have an object in the place of a placeholder
+            has_classes = type(ours) is kind and any(map(is_unnamed_class, references([theirs], self._foreign)))
+            return theirs if has_classes or self._alike(theirs, ours) else ours
+        return ours if self._keep_ours and not self._is_untouched(base, ours) else theirs
+
+    def _merge_inside(self, ours: Any, base: Any, theirs: Any) -> bool:
+        """Merge the objects in a holder such as a partial. Return whether all of the runner's changes fit into them."""
+        own, old, new = members(ours), members(base), members(theirs)
+        if ours is base or not own or own.keys() != old.keys() or isinstance(theirs, type):
+            return False
+        if not alike(base, ours, None, set(map(id, own.values()))):
+            return False
+        self.results[id(theirs)] = theirs, theirs
+        self._fixed.update(map(id, new.values()))
+        keys = [key for key in new if key in old and (new.keys() == old.keys() or self._alike(old[key], new[key]))]
+        if all(self.value(own[key], old[key], new[key]) is new[key] for key in keys):
+            return True
+        del self.results[id(theirs)]
+        return False
+
+    def _is_untouched(self, base: Any, ours: Any) -> bool:
+        """Return whether the runner has left a part as it was. Its changes in shared objects are merged elsewhere."""
+        return alike(base, ours, None, self._linked)
+
+    def _way_to_merge(self, ours: Any, base: Any, theirs: Any) -> Callable[[Any, Any, Any], Any] | None:
+        """Return the method that merges three objects of one type part by part; None if one of them must win."""
+        kind = type(theirs)
+        if kind is list:
+            return self._list
+        if kind is set:
+            return self._set if all(map(is_frozen, [*ours, *base, *theirs])) else None
+        if kind in DICTIONARIES:
+            # A copy has other objects as mutable keys, so those items all come from the program.
+            own, old, new = ([item for item in one.items() if not is_frozen(item[0])] for one in (ours, base, theirs))
+            return self._mapping if self._is_untouched(new if ours is base else old, own) else None
+        has_caches = kind.__module__.startswith("pandas") or is_query_class(kind)
+        return self._instance if is_plain_instance(theirs) and not has_caches else None
+
+    def _instance(self, ours: Any, base: Any, theirs: Any) -> Any:
+        # The parts of a decorator's cache must agree with each other, so each attribute comes from one side.
+        self._mapping(vars(ours), vars(base), vars(theirs), is_deep=not has_borrowed_name(theirs))
+        return theirs
+
+    def _set(self, ours: set[Any], base: set[Any], theirs: set[Any]) -> set[Any]:
+        theirs -= base - ours
+        theirs |= ours - base
+        return theirs
 
     def _mapping(self, ours: dict[Any, Any], base: dict[Any, Any], theirs: dict[Any, Any], is_deep: bool = True) -> Any:
-        for key in [*theirs, *(key for key in ours if key not in theirs)]:
+        for key in filter(is_frozen, [*theirs, *(key for key in ours if key not in theirs)]):
             merged = self.value(ours.get(key, ABSENT), base.get(key, ABSENT), theirs.get(key, ABSENT), is_deep)
             if merged is ABSENT:
                 theirs.pop(key, None)
@@ -242,12 +336,13 @@ class _Merge:
     def _list(self, ours: list[Any], base: list[Any], theirs: list[Any]) -> list[Any]:
         """Merge two lists if one side has only appended or neither has changed the length; otherwise one wins."""
         known = len(base)
-        if self._alike(base, theirs[:known]):  # the program has appended
-            self.kept += [pair for pair in zip(ours, theirs[:known], strict=False) if type(pair[0]) not in PLAIN]
+        is_appended = self._alike(base, theirs[:known])
+        is_aligned = len(ours) == known or (is_appended and self._is_untouched(base, ours[:known]))
+        if is_appended and not (is_aligned and members(theirs)):
             theirs[:known] = ours
-        elif len(ours) == known == len(theirs):
-            theirs[:] = map(self.value, ours, base, theirs)
-        elif self._alike(base, ours[:known]):
+        elif is_aligned and (is_appended or len(theirs) == known):
+            theirs[:known] = [*map(self.value, ours, base, theirs), *ours[known:]]
+        elif self._is_untouched(base, ours[:known]):
             theirs += ours[known:]
         elif self._keep_ours:
             return ours
@@ -267,7 +362,7 @@ def keep_generators(ours: Any, base: Any, theirs: Any, visited: set[int] | None 
     if any(str(cls.__module__).startswith(_RANDOM_MODULES) for cls in kind.__mro__):
         return ours if alike(base, theirs) else theirs
     visited.add(id(theirs))
-    if kind in _DICTIONARIES:
+    if kind in DICTIONARIES:
         for key in list(theirs):
             if is_frozen(key) and key in ours and key in base:
                 theirs[key] = keep_generators(ours[key], base[key], theirs[key], visited)

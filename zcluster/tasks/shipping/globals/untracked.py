@@ -84,7 +84,6 @@ class UntrackedVariables(Variables):
             if variable.value is not ABSENT or hasattr(builtins, name.variable):
                 self.older[name] = variable
                 self._older_code.update(map(id, variable.code))
-                self._aliases.forget(name)
                 if _is_marker(variable.value):
                     self._markers[id(variable.value)] = name
                 if self.inheritance is None and variable.value is not ABSENT and not is_light(variable.value):
@@ -93,6 +92,7 @@ class UntrackedVariables(Variables):
                 if not is_frozen(variable.value) or _is_closure(name, variable.value):
                     self.names.pop(id(variable.value), None)  # later pickles must have its present content
                 self._let_go(name)
+        self.aliases.forget_modules()
         self.exports.fix_own(lambda value: not is_known_data(value))
         if self.inheritance is not None:
             self.inheritance.let_go()
@@ -104,7 +104,7 @@ class UntrackedVariables(Variables):
         """Hold the object of an older global weakly, if possible."""
         older = self.older[name]
         value = older.value
-        older.detector = ChangeDetector()
+        older.detector, older.contents = ChangeDetector(), {}
         must_stay = is_definition(name, value) or (self.inheritance is None and is_shared(older.code))
         if can_hold_weakly(value) and not must_stay:
             self._weak[name] = weakref.ref(value)
@@ -219,7 +219,6 @@ class UntrackedVariables(Variables):
         else:
             notify(_COPIED_LATE.format(name.variable))
         self._define_variable(name, older)
-        self._aliases.forget(name)
         older.left_out = False
         self._let_go(name)
 

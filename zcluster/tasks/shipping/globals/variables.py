@@ -55,6 +55,7 @@ from zcluster.tasks.shipping.globals.changes import (
     is_long_and_plain,
     snapshot,
 )
+from zcluster.tasks.shipping.globals.contents import mutable_objects
 from zcluster.tasks.shipping.globals.exports import Exports
 from zcluster.tasks.shipping.globals.reach import (
     HARMLESS_MODULES,
@@ -66,6 +67,7 @@ from zcluster.tasks.shipping.globals.reach import (
 from zcluster.tasks.shipping.globals.references import Scattered, being_recorded, recording
 from zcluster.tasks.shipping.pickling import arrays, generators, rebuild
 from zcluster.tasks.shipping.pickling.bytecode import analyze
+from zcluster.tasks.shipping.pickling.classes import is_defined_by_program
 from zcluster.tasks.shipping.pickling.lazy_imports import peek, statement_of
 from zcluster.tasks.shipping.pickling.markers import label_by_name
 from zcluster.tasks.shipping.pickling.modules import (
@@ -104,9 +106,11 @@ from zcluster.tasks.shipping.pickling.value_types import (
     LAZY,
     PLAIN,
     SENTINEL,
+    has_identity,
     is_decorated_function,
     is_frozen,
     is_module,
+    is_plain_instance,
     is_python_instance,
 )
 
@@ -139,14 +143,14 @@ class Variable:
         closed: it gives access to nothing that can change.
         reflective: its code may look globals up without naming them.
         left_out: it was not sent, because it is big.
-        outdated: it must be pickled again; see `aliases`.
+        contents: the mutable objects in its pickle, by `id`; see `aliases`.
         is_tracked: any assignment of its name is a change. Otherwise `detector` alone decides; see `untracked`.
         handles: the scattered values in it.
         generator: the random generator that is copied with it, if it has exactly one.
     """
 
     __slots__ = (
-        *("closed", "definition", "handles", "left_out", "outdated", "reads", "code", "reflective", "serial"),
+        *("closed", "definition", "handles", "left_out", "contents", "reads", "code", "reflective", "serial"),
         *("value", "detector", "generator", "is_tracked", "holds"),
     )
 
@@ -159,7 +163,8 @@ class Variable:
         self.detector = ChangeDetector()
         self.code: list[Any] = []
         self.closed = self.is_tracked = True
-        self.left_out = self.outdated = self.reflective = False
+        self.left_out = self.reflective = False
+        self.contents: dict[int, Any] = {}
         self.handles: tuple[Scattered, ...] = ()
         self.generator: Any = None
 
@@ -190,12 +195,12 @@ class Variables:
         self.older: dict[GlobalName, Variable] = {}
         self.exports = Exports()
         self.inheritance: Inheritance | None = None
-        self._aliases = Aliases(self.snapshot)
+        self.aliases = Aliases(self.snapshot)
         self._inherited: dict[GlobalName, Variable] = {}
         self._moderate: dict[GlobalName, tuple[int, bool]] = {}  # (id of the value, whether its size is moderate)
         self._compared: set[GlobalName] = set()  # compared with their big data during this submit
         self._examined: dict[GlobalName, int] = {}  # the serial of the value whose generator was examined
-        self._unsettled = False  # a variable became outdated
+        self._unsettled = False  # `collect` must begin again
         self._known: dict[GlobalName, Variable] = {}
         self._scattered: list[GlobalName] = []  # globals that hold handles
         self._refreshed: dict[GlobalName, Variable] = {}  # already refreshed during this submit
@@ -232,7 +237,7 @@ class Variables:
             if kind is types.FunctionType:
                 stores = analyze(value.__code__).stores
                 self.stored.update(GlobalName(module_name(value.__globals__), stored) for stored in stores)
-        elif kind is types.FunctionType or issubclass(kind, type):
+        elif kind is types.FunctionType or issubclass(kind, type) or kind is types.MethodType:
             return
         known = self.names.get(id(value))
         if known is None or globals_of(known.module).get(known.variable) is not value:
@@ -274,7 +279,7 @@ class Variables:
                     todo += variable.reads
                     if wanted and variable.generator is not None:
                         self._report_generator(name, variable)
-            if not self._unsettled:
+            if not self._unsettled and self.aliases.outdated.isdisjoint(variables):
                 return variables
 
     def _report_generator(self, name: GlobalName, variable: Variable) -> None:
@@ -307,7 +312,8 @@ class Variables:
             with_big: compare its big data, too.
         """
         refreshed = self._refreshed.get(name)
-        if refreshed is not None:
+        is_outdated = name in self.aliases.outdated
+        if refreshed is not None and not is_outdated:
             is_missing = sent and refreshed.left_out
             needs_comparing = with_big and name not in self._compared
             if not is_missing and not needs_comparing:
@@ -318,7 +324,7 @@ class Variables:
         known = self._known.get(name)
         if known is not None and known.value is value:
             is_missing = sent and known.left_out
-            is_current = not is_missing and not known.outdated and known.detector.unchanged()
+            is_current = not is_missing and not is_outdated and known.detector.unchanged()
             if is_current and (not with_big or self.big_unchanged(known.detector.big)):
                 self._refreshed[name] = known
                 return known
@@ -333,6 +339,8 @@ class Variables:
             self._leave_out(name, variable)
         else:
             began = thread_time()
+            if self.name_of(value) is None:  # it may have lost the name under which it was known
+                self._note(name, value)
             self._define_variable(name, variable)
             if known is not None and not known.left_out and name not in self.functions:
                 waits.count_change(name.variable, thread_time() - began)
@@ -341,6 +349,11 @@ class Variables:
             variable.reads += inherited.reads  # only its changes were pickled
             variable.code += inherited.code
             variable.reflective |= inherited.reflective
+            if is_outdated:  # from here on, all of its data counts as changed
+                inherited.contents = {}
+            variable.contents = variable.contents | inherited.contents
+        held = [one for one in variable.holds if is_replaced(one, globals_of(one.module).get(one.variable))]
+        self.aliases.update(name, variable.contents, held)
         self._known[name] = self._refreshed[name] = variable
         return variable
 
@@ -415,14 +428,15 @@ class Variables:
                 warn(f"the sharing of the memory of {name.variable}", "each worker gets a copy", remedy=remedy)
             if not frozen:  # first, so that no change after it goes unnoticed
                 variable.detector.add_snapshot(self._watch(value))
-            if is_long_and_plain(value):
+            if is_long_and_plain(value) and id(value) not in self.aliases.tokens:
+                variable.contents = {id(value): value}
                 return Kind.DATA, plain_pickle(value)
             may_race = frozen and has_other_threads()
-            data, pickler = self._dump_with_aliases(name, variable)
+            data, pickler = self._dump_leniently(name, variable)
             self._track_parts(name, variable, pickler)
             if may_race and (pickler.classes or pickler.functions):
                 earlier = data
-                data, pickler = self._dump_with_aliases(name, variable)
+                data, pickler = self._dump_leniently(name, variable)
                 if data != earlier:
                     self._track_parts(name, variable, pickler)
         except Exception as error:
@@ -518,21 +532,15 @@ class Variables:
         track_names(variable.detector, pickler)
         return data
 
-    def _dump_with_aliases(self, name: GlobalName, variable: Variable) -> tuple[bytes, Pickler]:
+    def _dump_leniently(self, name: GlobalName, variable: Variable) -> tuple[bytes, Pickler]:
         """Pickle a global, with placeholders for parts that cannot be pickled. Raises if the value itself cannot."""
-        for _ in range(2):  # again if the first pickle shows that it shares objects
-            try:
-                data, pickler = self._dump(name, variable)
-            except Exception as error:
-                if is_being_changed(error):
-                    raise
-                data, pickler = self._dump(name, variable, lenient=True)
-            outdated = self._aliases.update(name, pickler.contents)
-            for other in (outdated - {name}) & self._known.keys():
-                self._known[other].outdated = self._unsettled = True
-                self._refreshed.pop(other, None)
-            if name not in outdated:
-                break
+        try:
+            data, pickler = self._dump(name, variable)
+        except Exception as error:
+            if is_being_changed(error):
+                raise
+            data, pickler = self._dump(name, variable, lenient=True)
+        variable.contents = pickler.contents
         return data, pickler
 
     def _dump(
@@ -550,7 +558,7 @@ class Variables:
             bytes_max=bytes_max,
             inheritance=self.inheritance,
             find_name=self.name_or_export,
-            tokens=self._aliases.tokens if name.variable else None,
+            tokens=self.aliases.tokens if name.variable else None,
         )
         return pickler.dumps(root), pickler
 
@@ -576,7 +584,7 @@ class Variables:
             return EntriesSnapshot(value)
         if type(value) in CONTAINERS and len(value) <= LIGHT_ITEMS_MAX and is_light(value, plain=True):
             return snapshot(value, self.fingerprint)  # faster to compare
-        return PickleSnapshot(value, self.fingerprint, checksum=not self.inheritance.surveying)
+        return PickleSnapshot(value, self.fingerprint, checksum=not self.inheritance.surveying, closed=())
 
     def _watch(self, value: Any) -> Snapshot:
         """Return the snapshot by which a global's data is compared."""
@@ -640,6 +648,9 @@ class Variables:
                 inheritance.serials[name] = variable.serial
                 if not references.handles:
                     self._known[name] = self._inherited[name] = variable
+                    self.aliases.replace(name, variable.contents)
+        for cls in inheritance.unsurveyed_classes():
+            self._note_class(UNNAMED, cls)
 
     def survey(self, value: Any, limit: int = sys.maxsize) -> Pickler:
         """Return a pickler that has noted the script's functions and classes in an inherited value.
@@ -672,18 +683,33 @@ class Variables:
         variable.closed = False
         if surveyor is not None:
             for cls in surveyor.classes:
-                for attribute in vars(cls).keys() - CLASS_CACHES:
-                    inheritance.note_attribute(cls, attribute, self._track_attribute(attribute, vars(cls)[attribute]))
+                self._note_class(name, cls)
             self._track_parts(name, variable, surveyor)
+        watched = [*variable.detector.small, *variable.detector.big]
+        variable.contents = mutable_objects(
+            [value, *(taken.value for taken in watched), *(surveyor.functions if surveyor else ())]
+        )
 
-    def _track_attribute(self, name: str, value: Any) -> ChangeDetector:
+    def _note_class(self, holder: GlobalName, cls: type) -> None:
+        assert self.inheritance is not None
+        for attribute in vars(cls).keys() - CLASS_CACHES:
+            detector = self._track_attribute(holder, attribute, vars(cls)[attribute])
+            self.inheritance.note_attribute(cls, attribute, detector)
+
+    def _track_attribute(self, holder: GlobalName, name: str, value: Any) -> ChangeDetector:
         """Return a detector for changes inside the value of an inherited class attribute."""
         detector = ChangeDetector()
-        if name[:2] != "__" and not is_frozen(value):
+        if issubclass(type(value), type) and not is_importable(value):  # its changes travel with it, or by its name
+            detector.add_part(self.name_of, value, self.name_of(value) or ABSENT)
+        elif name[:2] != "__":
             with suppress(Exception):
-                if self._is_comparable(value):
-                    detector.add_snapshot(self.snapshot(value))
-                self.survey(value, MODERATE_BYTES_MAX)
+                held = detector.add_function(value) if type(value) is types.FunctionType else [value]
+                for part in itertools.filterfalse(is_frozen, held):
+                    if self._is_comparable(part):
+                        detector.add_snapshot(self.snapshot(part))
+                    self.survey(part, MODERATE_BYTES_MAX)
+                if (has_identity(value) or not is_frozen(value)) and self._is_comparable(value):
+                    detector.add_part(self.aliases.outdated.__contains__, holder, False)
         return detector
 
     def _is_comparable(self, value: Any) -> bool:
@@ -692,7 +718,8 @@ class Variables:
         After a fork, that excludes the objects that libraries put into a class, such as validators.
         """
         kind = type(value)
-        return self.inheritance is None or kind.__module__ in _DATA_MODULES or goes_by_value(kind.__module__)
+        is_data = kind is partial or kind.__module__ in _DATA_MODULES or goes_by_value(kind.__module__)
+        return self.inheritance is None or is_data or is_defined_by_program(kind)
 
     # -- definitions --------------------------------------------------------------------------------------------------
     def define(self, kind: Kind, name: GlobalName, data: bytes) -> Definition:
@@ -712,7 +739,7 @@ class Variables:
         for name, variable in list(self._known.items()):
             if name.module in gone or any(read.module in gone for read in variable.reads):
                 del self._known[name]
-                self._aliases.forget(name)
+        self.aliases.forget_modules(gone)
         self._scattered = [name for name in self._scattered if name in self._known]
 
     def forget_scattered(self) -> bool:
@@ -724,7 +751,7 @@ class Variables:
         ]
         for name in gone:
             self._known.pop(name, None)
-            self._aliases.forget(name)
+            self.aliases.forget(name)
         self._scattered = [name for name in self._scattered if name in self._known]
         return bool(gone)
 
@@ -742,6 +769,13 @@ class Variables:
     def may_name_own_code(self, data: bytes) -> bool:
         """Return whether a pickle may name functions or classes that the runners cannot import."""
         return payload.BY_NAME in data or any(module in data for module in self.others)
+
+
+def is_replaced(name: GlobalName, value: Any) -> bool:
+    """Return whether a runner makes a new object when this global changes, instead of updating the one that it has."""
+    if is_frozen(value):
+        return False
+    return name.module.startswith("=") or not (type(value) in CONTAINERS or is_plain_instance(value))
 
 
 def _placeholder(name: GlobalName, value: Any, error: Exception) -> Evaluated | Unavailable:

@@ -4,6 +4,8 @@ This package converts single values. It does not know which of them have changed
 
     pickler                  the sending side: writes functions, classes and references to globals
     rebuild                  the receiving side: the functions that these pickles call
+    links                    the objects that a loaded pickle shares with others
+    caches                   count the program's calls of `cache_clear`
     modules                  which modules are sent by value, and their names across processes
     bytecode                 the names that a code object uses
     classes                  take a class apart, and build it again

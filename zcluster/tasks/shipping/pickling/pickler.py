@@ -357,13 +357,11 @@ class Pickler(pickle.Pickler):
             self.reducer_override = functools.partial(self._override, self)  # type: ignore[method-assign]
         if style.keeps_identity:
             self.persistent_id = self._identify  # type: ignore[method-assign]
-        self.contents[id(value)] = value
         try:
             with nullcontext() if support is None or style.use == "result" else support.sending():
                 self.dump(value)
         finally:
             self.reducer_override = self.persistent_id = _no_hook  # type: ignore[method-assign, assignment]
-        del self.contents[id(value)]
         data = self._file.getvalue()
         if style.receiver_has is None:
             return data
@@ -555,10 +553,13 @@ class Pickler(pickle.Pickler):
         if not is_immutable and not is_root:
             name = self.name_of(value)
             if name is not None:
-                return self.refer(name)[1] if kind in CONTAINERS else self._identify_named(value, name)
-            if self._tokens is not None and has_identity(value):
-                self.contents[id(value)] = value
-                token = self._tokens.get(id(value))
+                # The memo would lead from inside the root to its copy, although a runner may fill its own in place.
+                is_container = kind in CONTAINERS or (kind.__module__ == "collections" and id(value) in self.contents)
+                return self.refer(name)[1] if is_container else self._identify_named(value, name)
+        own = value.value if kind is Contents else value
+        if not is_immutable and self._tokens is not None and has_identity(own):
+            self.contents[id(own)] = own
+            token = self._tokens.get(id(own))
         if kind not in self._kinds:
             self._meet(kind)
         if id(value) in self._places and self._kinds[kind] and (label := self._label(value, is_root)):
@@ -794,4 +795,6 @@ class Contents:
             return dict, (), None, None, iter(value.copy().items())
         if type(value) is list:
             return list, (), None, iter(value.copy())
+        if type(value) is set:  # empty at first, since a member may refer to it
+            return set, (), list(value), None, None, set.update
         return type(value), (value.copy(),)

@@ -16,6 +16,7 @@ import linecache
 import marshal
 import pickle
 import sys
+import threading
 import types
 import weakref
 from collections.abc import Callable, Iterable, Mapping
@@ -26,9 +27,10 @@ from zcluster.base.signatures import annotate
 from zcluster.tasks.protocol import Definition
 from zcluster.tasks.shipping.definitions import GlobalName, UnpackedDefinition
 from zcluster.tasks.shipping.pickling import classes, cloudpickle_internals, markers
+from zcluster.tasks.shipping.pickling.links import Links
 from zcluster.tasks.shipping.pickling.modules import add_carried_globals, attribute, globals_of, is_script, originals
 from zcluster.tasks.shipping.pickling.plain import BoundedFile
-from zcluster.tasks.shipping.pickling.value_types import CONTAINERS, PLAIN, own_attributes
+from zcluster.tasks.shipping.pickling.value_types import ABSENT, CONTAINERS, PLAIN, own_attributes
 
 PlainName = tuple[str, str]
 """A `GlobalName` inside a pickle. A plain tuple is shorter, and the picklers pass over it at no cost."""
@@ -45,8 +47,12 @@ class Receiver(Protocol):
             The value, or the object that was already made while the arguments for this one were loaded.
         """
 
-    def need_now(self, name: GlobalName) -> None:
-        """Provide the global's object, even if the global is being bound."""
+    def need_now(self, name: GlobalName) -> Any:
+        """Provide the global's object, even if the global is being bound.
+
+        Returns:
+            The program's data, although a task may have assigned the name. ABSENT if the name is to be looked up.
+        """
 
     def need(self, names: Iterable[GlobalName]) -> None:
         """Bind these globals as the current context defines them, because they are about to be read."""
@@ -64,13 +70,10 @@ class Receiver(Protocol):
         """Return how many classes are being built."""
 
     def drop_unfinished_classes(self, count: int = 0) -> None:
-        """Keep only the first `count` of them, after a pickle has failed to load. No global waits for the others."""
+        """Keep only the first `count` of them, after a pickle has failed to load.
 
-    def shared(self, token: int, copy: Any) -> Any:
-        """Return the single object that several globals contain; see `globals.aliases`."""
-
-    def is_filled(self, cell: types.CellType) -> bool:
-        """Return whether the cell is shared with a function that arrived earlier."""
+        The globals that have waited for the others are bound, since unrelated functions may have been built meanwhile.
+        """
 
     def merged(self, ours: Any, base: Any, theirs: Any) -> Any:
         """Return the value for a class attribute that the program has sent again; see `globals.merging`."""
@@ -94,6 +97,19 @@ need_attribute: Callable[[str, str], None] | None = None
 """Set in a runner: brings an attribute of an imported module up to date, because a pickle is about to read it."""
 
 
+class _Loading(threading.local):
+    """The links of the pickle that the current thread is loading, if they are kept."""
+
+    links: Links | None = None
+
+
+loading: Final = _Loading()
+
+
+def is_loading_past() -> bool:
+    return loading.links is not None and loading.links.is_past
+
+
 class _Unpickler(pickle.Unpickler):
     """Resolves the persistent ids in a global: (module, variable), (token, copy), or ((token, label), copy)."""
 
@@ -109,24 +125,31 @@ class _Unpickler(pickle.Unpickler):
             if label not in self._markers:
                 self._markers[label] = markers.resolve(label, self.persistent_load((token, copy)))
             return self._markers[label]
-        return key[1] if receiver is None else receiver.shared(*key)
+        return key[1] if loading.links is None else loading.links.shared(*key)
 
     def find_class(self, module: str, name: str) -> Any:
+        links, key = loading.links, GlobalName(module, name)
+        if links is not None and key in links.named:
+            return links.named[key]
         if need_attribute is not None:
             need_attribute(module, name)
         classes.refuse_if_remade(module, name)
-        return super().find_class(module, name)
+        found = super().find_class(module, name)
+        return found if links is None else links.named.setdefault(key, found)
 
 
-def load(data: bytes | memoryview) -> Any:
-    """Unpickle the output of `pickler.Pickler` in any style."""
+def load(data: bytes | memoryview, links: Links | None = None) -> Any:
+    """Unpickle the output of `pickler.Pickler` in any style. Without `links`, its tokens have no effect."""
     count = 0 if receiver is None else receiver.count_unfinished_classes()
+    outer, loading.links = loading.links, links
     try:
         return _Unpickler(io.BytesIO(data)).load()
     except BaseException:
         if receiver is not None:
             receiver.drop_unfinished_classes(count)
         raise
+    finally:
+        loading.links = outer
 
 
 def load_definition(definition: Definition) -> Any:
@@ -137,14 +160,20 @@ def load_definition(definition: Definition) -> Any:
 # -- references --------------------------------------------------------------------------------------------------------
 def refer(module: str, variable: str) -> Any:
     """Return the value of a global in this process."""
-    if receiver is not None:
-        receiver.need_now(GlobalName(module, variable))
+    name, links = GlobalName(module, variable), loading.links
+    if links is not None and links.is_past and name in links.named:
+        return links.named[name]
+    value = ABSENT if receiver is None else receiver.need_now(name)
     if need_attribute is not None:
         need_attribute(module, variable)
-    namespace = globals_of(module)
-    if variable in namespace or module.startswith("="):
-        return namespace[variable]
-    return getattr(sys.modules[module], variable)  # a module's `__getattr__` may create it on first use
+    if value is ABSENT:
+        namespace = globals_of(module)
+        is_there = variable in namespace or module.startswith("=")
+        # A module's `__getattr__` may create it on first use.
+        value = namespace[variable] if is_there else getattr(sys.modules[module], variable)
+    if links is not None:
+        links.named[name] = links.borrow(value)
+    return value
 
 
 class Reference:
@@ -259,7 +288,7 @@ def make_function(
 def set_function(function: types.FunctionType, state: dict[str, Any]) -> None:
     """Complete a function from `make_function`: fill its cells, import its submodules, and set its attributes."""
     for cell, content in zip(function.__closure__ or (), state.pop("cells"), strict=True):
-        if content and not (receiver is not None and receiver.is_filled(cell)):
+        if content and (loading.links is None or id(cell) not in loading.links.filled_cells):
             cell.cell_contents = content[0]
     for name in state.pop("imports"):
         with suppress(ImportError):  # the task fails only if it uses the module
@@ -312,7 +341,8 @@ def make_class(plain_name: PlainName, make: Callable[..., type], args: tuple[Any
 def set_class(cls: Any, state: tuple[tuple[dict[str, Any], Any], dict[str, dict[str, Any]]]) -> None:
     """Give a class its attributes, and delete those that only an earlier definition had."""
     (attributes, _), members = state
-    if cls not in own_classes:  # otherwise the class has come back to its owner, where it may be newer
+    # The class may be newer if it has come back to its owner, or is in the copy of an earlier value.
+    if cls not in own_classes and not (is_loading_past() and cls in classes.received):
         before = classes.received.get(cls, {})
         _update_class(cls, attributes, before.keys() - attributes.keys())
         for name, own in members.items():
@@ -323,7 +353,7 @@ def set_class(cls: Any, state: tuple[tuple[dict[str, Any], Any], dict[str, dict[
 
 def patch_class(cls: type, changes: tuple[dict[str, Any], list[str]]) -> None:
     """Apply the changes that the program has made to an inherited class."""
-    if receiver is not None:
+    if receiver is not None and not is_loading_past():
         _update_class(cls, *changes)
 
 

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zcluster.tasks.shipping.pickling import cloudpickle_internals
+from zcluster.tasks.shipping.pickling import caches, cloudpickle_internals
 from zcluster.tasks.shipping.pickling.modules import goes_by_value
 from zcluster.tasks.shipping.pickling.value_types import SENTINEL
 
@@ -28,16 +28,16 @@ Reducer = Callable[[Any], Any]
 
 
 def make_cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
-    return functools.lru_cache(**parameters)(function)
+    return caches.watch(functools.lru_cache(**parameters)(function))
 
 
 def _reduce_cached(function: Any) -> Any:
-    return make_cached, (function.__wrapped__, function.cache_parameters()), attributes_of(function)
+    return make_cached, (function.__wrapped__, function.cache_parameters()), attributes_of(caches.watch(function))
 
 
 def attributes_of(function: Any) -> dict[str, Any]:
     """Return a function's `__dict__`, without the lazy annotations that `functools.wraps` copies."""
-    return {name: value for name, value in vars(function).items() if name != "__annotate__"}
+    return {name: one for name, one in vars(function).items() if name != "__annotate__" and not caches.is_counter(one)}
 
 
 def _reduce_weak(mapping: Any) -> Any:

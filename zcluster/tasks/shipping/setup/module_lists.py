@@ -6,8 +6,8 @@
 
 Each context has the slot and its whole tail, so a late task and a new runner find all that they need. The tail is cut
 into groups with a definition each, and only the last group is sent again. The whole list is read again when the tail
-outweighs the slot, when an earlier item changes, and when a new item shares an object with an earlier one or brings
-code that the list did not have.
+outweighs the slot, when an earlier item changes, and when a new item shares an object with an earlier one or with
+another global, or brings code that the list did not have.
 """
 
 from __future__ import annotations
@@ -30,19 +30,29 @@ DumpItems = Callable[[list[Any]], tuple[bytes, dict[int, Any]]]
 class GrowingList:
     """Remembers the items of a list, and can move on to include new ones.
 
+    Args:
+        add: see `Aliases.extend`.
+
     Attributes:
         groups: the pickles of the tail.
     """
 
-    def __init__(self, value: list[Any], slot_bytes: int, fingerprint: Fingerprint, dump: DumpItems) -> None:
+    def __init__(
+        self,
+        value: list[Any],
+        slot_bytes: int,
+        fingerprint: Fingerprint,
+        dump: DumpItems,
+        add: Callable[[dict[int, Any]], bool],
+    ) -> None:
         self.value = value
         self.groups: list[tuple[bytes, ...]] = []
         self._room_bytes = max(slot_bytes, TAIL_BYTES_MIN)
         self._fingerprint = fingerprint
         self._dump = dump
         self._items = value.copy()
-        self._content = None if is_frozen(tuple(self._items)) else PickleSnapshot(self._items, fingerprint)
-        self._objects: dict[int, Any] | None = None
+        self._content = None if is_frozen(tuple(self._items)) else PickleSnapshot(self._items, fingerprint, closed=())
+        self._add = add
 
     def has_grown(self) -> bool:
         return len(self.value) > len(self._items)
@@ -62,17 +72,12 @@ class GrowingList:
         items = self.value.copy()
         new = items[len(self._items) :]
         is_flat = self._content is None and is_frozen(tuple(new))
-        content = None if is_flat else PickleSnapshot(items, self._fingerprint)  # first: another thread may write
+        content = None if is_flat else PickleSnapshot(items, self._fingerprint, closed=())  # first: a thread may write
         if not new or not self._begins(items):
             return
         data, objects = self._dump(new)
-        if objects and self._objects is None:
-            self._objects = self._dump(self._items)[1] if self._content else {}
-        is_shared = any(key in (self._objects or ()) for key in objects)
-        if is_shared or len(data) > self._room_bytes or len(self.groups) >= GROUPS_MAX:
+        if len(data) > self._room_bytes or len(self.groups) >= GROUPS_MAX or not self._add(objects):
             return
-        if self._objects is not None:
-            self._objects.update(objects)
         is_open = self.groups and sum(map(len, self.groups[-1])) < GROUP_BYTES
         self.groups.append((*self.groups.pop(), data) if is_open else (data,))
         self._room_bytes -= len(data)

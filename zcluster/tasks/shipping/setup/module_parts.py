@@ -118,7 +118,7 @@ class _InertUnpickler(pickle.Unpickler):
         return _Inert
 
     def persistent_load(self, key: tuple[Any, Any]) -> Any:
-        return key[1] if type(key[0]) is tuple else super().persistent_load(key)  # the copy of a marker
+        return super().persistent_load(key) if type(key[0]) is str else key[1]  # the copy of a shared object
 
 
 def _load_inert(data: bytes) -> Any:

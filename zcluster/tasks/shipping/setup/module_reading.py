@@ -19,6 +19,7 @@ from typing import Any, Final
 from zcluster.tasks.shipping import waits
 from zcluster.tasks.shipping.definitions import GlobalName
 from zcluster.tasks.shipping.globals.changes import ChangeDetector
+from zcluster.tasks.shipping.globals.contents import is_unnamed_class
 from zcluster.tasks.shipping.globals.variables import LIGHT_BYTES_MAX, Variables, is_light
 from zcluster.tasks.shipping.pickling.classes import is_defined_by_program
 from zcluster.tasks.shipping.pickling.mocks import is_mock
@@ -30,6 +31,7 @@ from zcluster.tasks.shipping.pickling.value_types import (
     CLASS_CACHES,
     LAZY,
     PLAIN,
+    has_identity,
 )
 from zcluster.tasks.shipping.setup.module_lists import GrowingList
 from zcluster.tasks.shipping.setup.module_state import (
@@ -46,7 +48,7 @@ from zcluster.tasks.shipping.setup.module_state import (
     value_at,
 )
 from zcluster.tasks.shipping.setup.module_values import SLOT_BYTES_MAX, Entry, ValueReader, is_data, serials
-from zcluster.tasks.shipping.setup.own_modules import OwnModule, is_own_function
+from zcluster.tasks.shipping.setup.own_modules import OwnModule, defines_class, is_own_function
 from zcluster.tasks.shipping.setup.ownership.holding import Holding, Start
 from zcluster.tasks.shipping.setup.ownership.rules import Rules
 
@@ -99,6 +101,7 @@ class ModuleDescription:
         self._reader = ValueReader(name, own, variables, self.owners)
         self._simple: dict[SlotPath, Slot] = {}
         self._known: dict[SlotPath, Entry] = {}  # during a reading, the entries of the one before
+        self._holders: dict[SlotPath, dict[GlobalName, Any]] = {}  # the `contents` that `aliases` has of each entry
         self._displaced: dict[SlotPath, type] = {}
         self._reached: set[SlotPath] = set()
         self._seen_empty: set[SlotPath] = set()  # the reached attributes that were empty at some submit
@@ -115,7 +118,7 @@ class ModuleDescription:
             for entry in self.entries.values():
                 slots.update(entry.slots)
             names = {path: list(values) for path, values in self.values.items()}
-            self._state = ModuleState(slots, self._reader.setup, names if self.own else None)
+            self._state = ModuleState(slots, self._reader.setup, names if self.own else None, has_tokens=True)
             self.large = {path: slot for path, slot in slots.items() if len(slot.data) > LIGHT_BYTES_MAX}
             self.light = self._state
             if self.large:
@@ -166,6 +169,11 @@ class ModuleDescription:
             self._assigned = None
         return bool(paths)
 
+    def follow_aliases(self) -> bool:
+        """Return whether the module must be read again, because of the objects that it shares; see `aliases`."""
+        outdated = self._variables.aliases.outdated
+        return self._outdate({path for path, entry in self.entries.items() if not outdated.isdisjoint(entry.contents)})
+
     def is_rebound_in_each_process(self, name: str) -> bool:
         """Return whether the module's functions assign a global whose new value is not sent."""
         return self._holding is not None and (name,) in self._holding.held and name in self._holding.own.rebound
@@ -185,7 +193,12 @@ class ModuleDescription:
             if not self._reader.is_home((name,), namespace.get(name)):
                 replaced.add(GlobalName(self.name, name))
         for name, value in namespace.items():
-            if type(value) in PLAIN or issubclass(type(value), _NOT_EXPORTED) or name[:2] == "__":
+            is_anonymous = is_own_function(value) and has_identity(value)  # `pickle` finds no name for it
+            if (
+                type(value) in PLAIN
+                or (issubclass(type(value), _NOT_EXPORTED) and not is_anonymous)
+                or name[:2] == "__"
+            ):
                 continue
             is_rebound = name not in self.own.defined or self.own.has_changed((name,), value)
             belongs_to_script = (name,) in assigned or (is_rebound and self._variables.name_of(value))
@@ -224,6 +237,8 @@ class ModuleDescription:
         for path in sorted(assigned, key=str):
             if path[:-1] not in self.owners and not self._is_inside_data(path):
                 self._read_entry(path, value_at(self.module, path))
+        for path in self._holders.keys() - self.entries.keys():
+            self._variables.aliases.forget(*self._holders.pop(path))
         self._known, self._earlier_values, self._earlier_simple = {}, {}, {}
 
     def _is_inside_data(self, path: SlotPath) -> bool:
@@ -291,8 +306,8 @@ class ModuleDescription:
         """Return whether a class is described under this path: its own name, or any if a function has made it."""
         if self._reader.is_home(path, cls):
             return True
-        is_local = "<locals>" in cls.__qualname__ and is_defined_by_program(cls) and not is_defined_by_script(cls)
-        return is_local and len(path) == 1
+        is_made = "<locals>" in cls.__qualname__ or (is_unnamed_class(cls) and not defines_class(cls))
+        return is_made and is_defined_by_program(cls) and not is_defined_by_script(cls) and len(path) == 1
 
     def _read_simple(self, path: SlotPath, value: Any) -> bool:
         """Describe the commonest attributes without an entry, which is much faster. Return False for any other."""
@@ -348,10 +363,23 @@ class ModuleDescription:
         if entry is None:
             serial = known.serial if known and known.value is value else next(serials)
             entry = self._review(holding, path, value, serial) if holding else self._new_entry(path, value, serial)
+        if holding and path in holding.held:  # its slots stay as they were
+            entry.contents = {}
+        if entry is not known or not entry.contents:
+            self._note_contents(entry)
         self.entries[path] = entry
         self.reads += entry.reads
         self.detector.add(entry.detector)
         self._rare.add(entry.rare)
+
+    def _note_contents(self, entry: Entry) -> None:
+        aliases, inheritance = self._variables.aliases, self._variables.inheritance
+        note = aliases.replace if inheritance is not None and inheritance.surveying else aliases.update
+        for name in self._holders.pop(entry.path, {}).keys() - entry.contents.keys():
+            aliases.forget(name)
+        for name, (contents, holds) in entry.contents.items():
+            note(name, contents, holds)
+        self._holders[entry.path] = entry.contents
 
     def _review(self, holding: Holding, path: SlotPath, value: Any, serial: int) -> Entry:
         """Return a new entry for an attribute of an own module, with the rules of ownership applied."""

@@ -15,6 +15,7 @@ that it opens on first use: that stays as it was imported, so that the runner ma
 
 from __future__ import annotations
 
+import collections
 import enum
 import functools
 import gc
@@ -27,11 +28,12 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.errors import Conflict
 from zcluster.tasks.shipping.definitions import GlobalName
-from zcluster.tasks.shipping.globals import merging
+from zcluster.tasks.shipping.globals import merging, tensors
 from zcluster.tasks.shipping.globals.changes import PickleSnapshot, all_unchanged
 from zcluster.tasks.shipping.pickling import classes, rebuild
 from zcluster.tasks.shipping.pickling.bytecode import analyze
 from zcluster.tasks.shipping.pickling.lazy_imports import is_waiting
+from zcluster.tasks.shipping.pickling.links import Links
 from zcluster.tasks.shipping.pickling.mocks import is_mock
 from zcluster.tasks.shipping.pickling.modules import MAIN_MODULES, originals, refilled
 from zcluster.tasks.shipping.pickling.placeholders import (
@@ -47,7 +49,9 @@ from zcluster.tasks.shipping.pickling.value_types import (
     CONTAINERS,
     LAZY,
     PLAIN,
+    has_identity,
     is_plain_instance,
+    is_python_instance,
     own_attributes,
 )
 from zcluster.tasks.shipping.setup import module_parts
@@ -103,6 +107,8 @@ class Slot(NamedTuple):
         unwritten: a plain global that no task is seen to write. See `ModuleApplier.check`.
         tail: the pickles of the items that a list has gained since `data`. See `module_lists`.
         changed, length: of data. If its pickle does not load, they tell whether the imported value is another.
+        checksum: of the tensors in data that cannot be sent whole.
+        reading: sets equal pickles apart if they name a global, which a runner may have replaced between them.
     """
 
     action: Action
@@ -120,9 +126,11 @@ class Slot(NamedTuple):
     tail: tuple[bytes, ...] = ()
     changed: bool = False
     length: int | None = None
+    reading: int = 0
+    checksum: int = 0
 
-    def load(self) -> Any:
-        value = rebuild.load(self.data)
+    def load(self, links: Links) -> Any:
+        value = rebuild.load(self.data, links)
         for data in self.tail:
             value += rebuild.load(data)
         return value
@@ -137,15 +145,21 @@ class ModuleState(NamedTuple):
     Attributes:
         setup: the top of the script changes the module, as it would in a spawned child.
         names: all attributes of the module and of its classes. None for a library, and in older recipes of actors.
+        has_tokens: the slots mark the objects that they share. Those in older recipes of actors do not.
     """
 
     slots: dict[SlotPath, Slot]
     setup: bool
     names: dict[SlotPath, list[str]] | None = None
+    has_tokens: bool = False
 
 
 def key_step(key: str) -> str:
     return f"[{key}]"
+
+
+def global_name(module: str, path: SlotPath) -> GlobalName:
+    return GlobalName(module, ".".join(map(str, path)))
 
 
 def title_of(module: str, path: SlotPath) -> str:
@@ -254,6 +268,8 @@ class ModuleApplier:
         self._lists: dict[SlotPath, list[Any]] = {}  # those that were refilled
         self._grown: dict[SlotPath, PickleSnapshot] = {}  # those that have a tail, as they were after the last one
         self._taken: set[SlotPath] = set()  # those whose data has differed from the program's
+        self._links: dict[SlotPath, Links] = {}
+        self._claimed: dict[SlotPath, dict[int, Any]] = {}  # the inner objects among the `claims`
         self._warned: set[SlotPath] = set()
         self._own_parts: dict[SlotPath, set[module_parts.Part]] = {}
         self._held_back: dict[SlotPath, tuple[str, ...]] = {}  # the peers of each slot that stays as imported
@@ -295,15 +311,23 @@ class ModuleApplier:
             rebound.add(holder := self._blocked.pop(path))
             self._restore(holder)
             self._applied.pop(holder, None)
+        places = {path: (id(one.owner), path[-1]) for path, one in self._assignments.items()}
+        inside = [path for path in self._applied if any(path[:length] in rebound for length in range(1, len(path)))]
+        given_up = {*inside, *(self._applied.keys() - state.slots.keys())}
+        restored = {places[path] for path in given_up & places.keys()}  # a second name of an owner may lead there too
         for path in reversed(list(self._applied)):
-            if path not in state.slots or any(path[:length] in rebound for length in range(1, len(path))):
+            if path in given_up or places.get(path) in restored:
                 self._restore(path)
                 self._held_back.pop(path, None)
+                self._links.pop(path, None)
                 del self._applied[path]
         slots = dict.fromkeys(self._deleted(), Slot(Action.DELETE, b"", False)) | state.slots
         if not self._applied:
             self._applied = dict(self._matching_constants())
         self._due = {path: slot for path, slot in slots.items() if self._applied.get(path) != slot}
+        for path, slot in self._due.items():  # first, or a second name that the program has assigned might take it
+            if slot.action is Action.REFILL and len(path) == 1 and self._has_mark(path, slot):
+                self._claim(self._original(path), slot)
         for path in [path for path in self._due if path[0] == module_parts.OWN_PARTS]:
             self._applied[path] = self._due.pop(path)
             self._due[path[1:]] = slots[path[1:]]
@@ -351,8 +375,13 @@ class ModuleApplier:
         if len(path) > 1:
             self.need(path[:-1], with_content)
         slot = self._due.get(path)
-        if slot is None or (not with_content and slot.action is Action.REFILL and self._has_mark(path, slot)):
+        if slot is None:
             return
+        if not with_content and slot.action is Action.REFILL and self._has_mark(path, slot):
+            ours = self._current(path)
+            is_fillable = isinstance(ours, dict | list | set | collections.deque) or is_python_instance(ours)
+            if is_fillable and self._claim(ours, slot):
+                return  # the content will go into this very object
         del self._due[path]
         previous = self._applied.get(path)
         self._applied[path] = slot
@@ -363,6 +392,10 @@ class ModuleApplier:
         if slot.mark and not slot.assigned and slot.action is not Action.REPLACE and type(self._current(path)) is LAZY:
             with suppress(Exception):  # the program has resolved it, so the slot describes what it gives
                 self._imported[path[:-1]][str(path[-1])] = getattr(owner, str(path[-1]))
+        if slot.checksum and not slot.lazy and slot.checksum != tensors.checksum(self._original(path)):
+            reason = "its tensors differ from those of its import, and it cannot be pickled or is too large"
+            self._fail(path, slot._replace(mark=CHANGED), reason)
+            return
         try:
             self._apply(path, slot, previous)
         except Exception as error:
@@ -384,6 +417,8 @@ class ModuleApplier:
 
     def _apply(self, path: SlotPath, slot: Slot, previous: Slot | None) -> None:
         """Apply one slot. Raise if the program's value is not available."""
+        if path[1:] in ((), ("__dict__",)):
+            refilled.discard(GlobalName(self._name, str(path[0])))
         if slot.action is Action.DELETE:
             self._assign(path, ABSENT)
         elif slot.action is Action.RESTORE:
@@ -398,6 +433,8 @@ class ModuleApplier:
             grown = self._grown.pop(path, None)
             if grown is None or previous is None or not self._append(path, slot, previous, grown):
                 self._apply_data(path, slot, previous)
+            if slot.action is Action.REFILL and path[1:] in ((), ("__dict__",)):
+                refilled.add(GlobalName(self._name, str(path[0])))
             if slot.tail:
                 with suppress(Exception):  # what cannot be compared is loaded as a whole again
                     self._grown[path] = PickleSnapshot(self._current(path), functools.partial(dump_plain, use="global"))
@@ -439,10 +476,15 @@ class ModuleApplier:
         if slot.action is Action.REFILL and not is_same and not self.keep_ours:
             self._restore(path)
         ours = self._current(path)
-        base = ABSENT
+        base, links, earlier = ABSENT, Links(), self._links.get(path) or Links()
+        past, claim = Links(earlier.named), functools.partial(self._claim_parts, path, slot)
+        for key in self._claimed.pop(path, ()):
+            self._claims.pop(key, None)
         if previous is not None and has_base and (is_same or self.keep_ours):
-            base = previous.load()  # first, because loading a class by value updates it
-        theirs = slot.load()
+            base = previous.load(past)
+        links.follow(earlier, past)
+        self._links[path] = links
+        theirs = slot.load(links)
         own = self.state.slots.get((module_parts.OWN_PARTS, *path))
         if own is None:
             self._own_parts.pop(path, None)
@@ -455,14 +497,12 @@ class ModuleApplier:
         if slot.action is Action.REPLACE or (is_other_kind and not self.keep_ours):
             may_be_ours = False
         elif base is not ABSENT and (slot.merges or self.keep_ours or merging.alike(base, theirs)):
-            theirs = merging.merge(ours, base, theirs, self.keep_ours)
+            theirs = merging.merge(ours, base, theirs, self.keep_ours, links, claim)
         elif may_be_ours or (not _missing_part(theirs) and merging.alike(ours, theirs) and self._claim(ours, slot)):
-            theirs = merging.merge(ours, ours, merging.keep_generators(ours, base, theirs))
+            theirs = merging.merge(ours, ours, merging.keep_generators(ours, base, theirs), False, links, claim)
         if theirs is not ours:
             in_place = may_be_ours and (slot.action is Action.REFILL or (is_same and bool(slot.address)))
-            self._take(path, slot, theirs, in_place)
-        if slot.action is Action.REFILL and path[1:] in ((), ("__dict__",)):
-            refilled.add(GlobalName(self._name, str(path[0])))
+            self._take(path, slot, theirs, in_place and (is_same or not earlier.has_token(ours)))
 
     def _take(self, path: SlotPath, slot: Slot, value: Any, in_place: bool = False) -> None:
         """Assign the program's value, or refill the object here with it."""
@@ -476,7 +516,7 @@ class ModuleApplier:
             owner = value_at(self._module, path[:-1]) if path[-1] == "__dict__" else ours
             value = _without_missing(ours, value, type(owner))
         if in_place and path[-1] != ITEMS:
-            value = merging.refill(ours, value)
+            value = merging.refill_unless_shared(ours, value, self._links[path])
             if type(value) is list:
                 self._lists[path] = value
         if value is not ours:
@@ -522,6 +562,17 @@ class ModuleApplier:
             return True
         return self._claims.setdefault(id(ours), slot.address) == slot.address
 
+    def _claim_parts(self, path: SlotPath, slot: Slot, parts: dict[int, Any]) -> bool:
+        """Do `_claim` for all of these objects, or for none."""
+        owner = slot.address or hash((self._name, path))
+        taken = [parts[key] for key in parts.keys() & self._claims.keys() if self._claims[key] != owner]
+        if self.state.has_tokens and any(map(has_identity, taken)):
+            return False
+        new = {key: part for key, part in parts.items() if key not in self._claims}
+        self._claimed.setdefault(path, {}).update(new)  # alive, so that no other object gets their `id`
+        self._claims.update(dict.fromkeys(new, owner))
+        return True
+
     def _current(self, path: SlotPath) -> Any:
         """Return the value at a path, but not one that is inherited or computed by a module's `__getattr__`."""
         owner = value_at(self._module, path[:-1])
@@ -542,13 +593,13 @@ class ModuleApplier:
         assignment = _Assignment(value_at(self._module, path[:-1]), self._original(path))
         _put(assignment.owner, path[-1], value)
         self._assignments.setdefault(path, assignment)
-        originals.setdefault(GlobalName(self._name, ".".join(map(str, path))), assignment.original)
+        originals.setdefault(global_name(self._name, path), assignment.original)
 
     def _restore(self, path: SlotPath) -> None:
         assignment = self._assignments.pop(path, None)
         if assignment is not None:
             _put(assignment.owner, path[-1], assignment.original)
-            originals.pop(GlobalName(self._name, ".".join(map(str, path))), None)
+            originals.pop(global_name(self._name, path), None)
 
     def has_patches(self) -> bool:
         return bool(self._assignments or self._lists) and self.state.names is not None

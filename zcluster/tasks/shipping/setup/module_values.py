@@ -9,6 +9,8 @@ any other object, such as a connection        its mark, by which a runner recogn
 What a task finds in an attribute of the program's own modules:
   * A mock of `unittest.mock` is a copy with the same configuration.
   * A value that cannot be pickled, such as `mock_open`, raises Unpicklable when it is used.
+  * PyTorch's models and tensors are data. One that cannot be sent, such as a traced model, is the runner's own while
+    its tensors equal the program's, and otherwise raises Unpicklable.
   * A connection or the like stays as imported if the modules' functions assign it, or keep it in a container or an
     object. So the runner opens its own. The same holds for the empty or false values that are assigned with it on first
     use, such as `ready`, or that are in the same object. It also holds for a flag such as `done` in `if not done:
@@ -29,8 +31,8 @@ What a task finds in an attribute of the program's own modules:
     the program adds to a `requests.Session`.
   * An instance of a class that the module has under another name, as in `P = namedtuple("Point", "x y")`, may be an
     instance of a copy of that class. The remedy is to use the same name twice.
-  * Changed attributes that share an inner object each get a copy of it. If a function makes them together on first use
-    and one contains the other, as with `fig, ax`, the runner makes its own.
+  * If a function makes two attributes together on first use, and one contains the other, as with `fig, ax`, the runner
+    makes its own.
   * A library's function or class that the program patches is patched too, if the submitted code names it. A patch of
     the standard library, freezegun and pyfakefs give a warning instead.
 """
@@ -49,9 +51,12 @@ from typing import Any, Final
 
 from zcluster.tasks.shipping import script, waits
 from zcluster.tasks.shipping.definitions import UNNAMED, GlobalName
+from zcluster.tasks.shipping.globals import tensors
 from zcluster.tasks.shipping.globals.changes import LONG_ENTRIES, ChangeDetector, PickleSnapshot, Snapshot
+from zcluster.tasks.shipping.globals.contents import holds_itself, mutable_objects
 from zcluster.tasks.shipping.globals.reach import track_code, track_names
-from zcluster.tasks.shipping.globals.variables import LIGHT_BYTES_MAX, Variables
+from zcluster.tasks.shipping.globals.variables import LIGHT_BYTES_MAX, Variables, is_replaced
+from zcluster.tasks.shipping.pickling import caches
 from zcluster.tasks.shipping.pickling.bytecode import uses
 from zcluster.tasks.shipping.pickling.classes import is_defined_by_program
 from zcluster.tasks.shipping.pickling.lazy_imports import is_waiting, peek, statement_of
@@ -92,6 +97,7 @@ from zcluster.tasks.shipping.setup.module_state import (
     Action,
     Slot,
     SlotPath,
+    global_name,
     is_defined_by_script,
     layers_of,
     length_of,
@@ -124,6 +130,7 @@ class Entry:
         code: see `Pickler.code`.
         reads: the globals of the script that the slots refer to.
         named: the objects of own modules that the slots refer to. Their own entries compare them.
+        contents: for each slot, its mutable objects by `id`, and the globals that it names; see `globals.aliases`.
         held: the `id` of each object that is compared because a function or class in the slots holds it.
         overflowed: a pickle has exceeded its limit. Only then is the module's source asked for a higher one.
         proven: the value is known not to come from the import.
@@ -143,6 +150,7 @@ class Entry:
         self.opened: list[Any] = []  # the functions whose parts have slots
         self.reads: list[GlobalName] = []
         self.named: Memo = {}
+        self.contents: dict[GlobalName, tuple[dict[int, Any], list[GlobalName]]] = {}
         self.held: set[int] = set()
         self.overflowed = False
         self.assigned = self.reached = self.proven = self.outdated = self.written = self.changed = False
@@ -311,7 +319,7 @@ class ValueReader:
         is_new = {inner: all(layer is not seen for seen in entry.opened) for inner, layer in layers.items()}
         entry.opened += layers.values()
         for inner, layer in layers.items():
-            entry.code.append(layer)
+            entry.code.append(caches.watch(layer))
             is_elsewhere = is_own_function(layer) and is_importable(layer) and not self.is_home(entry.path, layer)
             if is_own_function(layer) and is_new[inner] and not is_elsewhere and len(path) < LAYERS_MAX:
                 self._add_parts(entry, (*path, *inner), layer)
@@ -327,7 +335,7 @@ class ValueReader:
             defaults = getattr(function, name)
             if defaults is None:
                 entry.slots[*path, name] = Slot(Action.REBIND, plain_pickle(None), False)
-            elif all(is_data(one, False) for one in (defaults.values() if type(defaults) is dict else defaults)):
+            elif all(is_data(one, True) for one in (defaults.values() if type(defaults) is dict else defaults)):
                 self._add_pickle(entry, (*path, name), defaults, Slot(Action.REBIND, b"", False, lazy=True))
         parts: dict[str | int, Any] = {name: one for name, one in vars(function).items() if name[:2] != "__"}
         for number, cell in enumerate(function.__closure__ or ()):
@@ -399,6 +407,11 @@ class ValueReader:
         filled = entry.slots[path] = self._fill(entry, path, value, slot, by_value)
         if not _is_complete(filled):
             entry.code.append(value)  # a runner may keep its own, whose functions the pickler has not met
+        if entry.reached and filled.action is not Action.KEEP and (found := tensors.tensors_in(value)):
+            entry.detector.add_part(functools.partial(_has_versions, found), tensors.versions(found), True)
+            if not _is_complete(filled):
+                slot = slot._replace(checksum=tensors.checksum(value))
+                filled = entry.slots[path] = filled._replace(checksum=slot.checksum)
         if is_mock(value):
             with suppress(Exception):
                 entry.detector.add_snapshot(PickleSnapshot(value, self._variables.fingerprint))
@@ -471,7 +484,7 @@ class ValueReader:
             return variables.snapshot(value)
         if not has_queries and inheritance is None:
             with suppress(Exception):
-                return PickleSnapshot(value, functools.partial(dump_plain, use="global", memo=memo))
+                return PickleSnapshot(value, functools.partial(dump_plain, use="global", memo=memo), closed=memo)
 
         def dump(data: Any, keep: Keep | None) -> bytes:
             if has_queries:
@@ -484,7 +497,7 @@ class ValueReader:
             pickler.memo = memo
             return pickler.dumps(data)
 
-        return PickleSnapshot(value, dump, checksum=inheritance is None or not inheritance.surveying)
+        return PickleSnapshot(value, dump, inheritance is None or not inheritance.surveying, memo)
 
     def let_grow(self, entry: Entry) -> None:
         """Prepare to send only the new items of a list, if its slot has all of it and each submit compares it."""
@@ -495,8 +508,9 @@ class ValueReader:
             return
         fingerprint = taken.dump if isinstance(taken, PickleSnapshot) else self._variables.fingerprint
         dump = functools.partial(_dump_items, self._variables, set(map(id, entry.code)))
+        add = functools.partial(self._variables.aliases.extend, global_name(self.name, entry.path))
         with suppress(Exception):
-            growing = GrowingList(entry.value, len(slot.data), fingerprint, dump)
+            growing = GrowingList(entry.value, len(slot.data), fingerprint, dump, add)
             if taken.unchanged():  # another thread may have changed the list since its pickle
                 entry.detector.remove_snapshot(taken)
                 entry.detector.add_part(GrowingList.unchanged, growing, True)
@@ -531,14 +545,18 @@ class ValueReader:
         if name is None and (is_defined_by_script(value) or (is_from_program and not is_frozen(value))):
             name = variables.name_of(value)
         is_alias = name not in (None, (self.name, *path)) and not (slot.action is Action.REFILL and entry.assigned)
-        if not is_alias and _is_small_and_flat(value):  # the commonest data, for which a `Pickler` is slow to make
+        # The commonest data, for which a `Pickler` is slow to make.
+        if not is_alias and _is_small_and_flat(value) and id(value) not in variables.aliases.tokens:
             entry.code.append(type(value))
+            entry.contents[global_name(self.name, path)] = mutable_objects([value]), []
             return slot._replace(data=plain_pickle(value))
         by_value = by_value or (type(value) is types.FunctionType and original_name(value) is None)
-        root = Contents(value) if type(value) in CONTAINERS else value
+        # The wrapper is another object, so a container without a name could not refer to itself.
+        is_wrapped = type(value) in CONTAINERS and (name is not None or not holds_itself(value, variables.exports.own))
+        root = Contents(value) if is_wrapped else value
         is_named = issubclass(type(value), type | types.ModuleType | types.FunctionType | types.BuiltinFunctionType)
         is_inherited = variables.inheritance is not None and variables.inheritance.surveying
-        place = GlobalName(self.name, ".".join(map(str, path))) if entry.assigned or entry.proven else UNNAMED
+        place = global_name(self.name, path) if entry.assigned or entry.proven else UNNAMED
         pickler = Pickler(
             GLOBAL,
             variables.names,
@@ -548,6 +566,7 @@ class ValueReader:
             bytes_max=self._limit(entry),
             inheritance=variables.inheritance,
             find_name=functools.partial(_name_in_slot, variables, entry.assigned, self._siblings(entry)),
+            tokens=None if slot.action is Action.KEEP or self.own is None else variables.aliases.tokens,
             override=functools.partial(_withhold_resource, variables) if is_inherited or not is_from_program else None,
         )
         if type(value).__name__ == "ndarray" and id(value.base) in self._siblings(entry):
@@ -560,6 +579,9 @@ class ValueReader:
         else:
             slot = slot._replace(data=pickler.dumps(root))
         entry.reads += pickler.reads
+        if holds := [other for other, named in pickler.referred.items() if is_replaced(other, named)]:
+            slot = slot._replace(reading=next(serials))
+        entry.contents[global_name(self.name, path)] = pickler.contents, holds
         entry.code += pickler.code
         if not entry.assigned and entry.path[-1] not in script.current().mentioned:  # see `ModuleDescription.watch`
             for other, named in pickler.referred.items():
@@ -592,6 +614,10 @@ def _dump_items(variables: Variables, known: set[int], items: list[Any]) -> tupl
     if is_new or b"Unavailable" in data:
         raise ValueError("the items need more than their pickle")
     return data, pickler.contents
+
+
+def _has_versions(found: list[Any], versions: list[int]) -> bool:
+    return tensors.versions(found) == versions
 
 
 def _is_small_and_flat(value: Any) -> bool:
@@ -629,6 +655,8 @@ def is_data(value: Any, detailed: bool) -> bool:
     if is_query_class(kind):
         return False
     if module in _DATA_MODULES or is_frozen(value) or is_defined_by_program(kind):
+        return True
+    if detailed and tensors.is_model_or_tensor(value):
         return True
     return detailed and module.startswith(_DETAILED_DATA) and "random" not in module and not _is_mapped(value)
 

@@ -100,7 +100,9 @@ class SetupDescriber:
         self._patched: dict[str, set[SlotPath]] = {}  # the attributes of libraries that `follow` has found patched
         self._parts: dict[str, tuple[dict[str, Any], Definition]] = {}
         self.probe = settings.Probe(settings.SETTINGS | settings.REGISTRIES)
-        self._interpreter_probe = settings.Probe(("recursion limit", "integer digits", "locale", *_CODECS))
+        self._interpreter_probe = settings.Probe(
+            ("recursion limit", "integer digits", "locale", "cleared cache", *_CODECS)
+        )
         self._modules: dict[str, ModuleDescription] = {}
         self._assigned: dict[str, set[SlotPath]] = {}
         self._plan: Plan | None = None
@@ -129,6 +131,7 @@ class SetupDescriber:
             is_adopted = described.own is not None and not described.own.is_sent
             if is_adopted or any(read.module in gone for read in described.reads):
                 del self._modules[name]
+                self._variables.aliases.forget_modules([name])
         self._reached.clear()
 
     def let_go(self) -> None:
@@ -234,6 +237,8 @@ class SetupDescriber:
             if not is_local or not reached.detector.all_unchanged():
                 self.refresh()
                 reached = self._search(code, with_settings)
+        while self._follow_aliases():
+            reached = self._search(code, with_settings)
         if len(self._reached) >= REACHED_MAX:
             self._reached.clear()
         if key not in self._reached or self._reached[key][0] is not reached:
@@ -241,6 +246,15 @@ class SetupDescriber:
             self._reached[key] = reached, [*kept, *filterfalse(_is_made_often, code)]
         self._rules.submitted.drop_searches()
         return reached.detector
+
+    def _follow_aliases(self) -> bool:
+        """Read the modules again whose attributes have missing or outdated tokens. Return whether there were any."""
+        names = {name.module for name in self._variables.aliases.outdated} & self._modules.keys()
+        outdated = [self._modules[name] for name in sorted(names) if self._modules[name].follow_aliases()]
+        if outdated:
+            self._read_modules(outdated)
+            self._on_change()
+        return bool(outdated)
 
     def follow_all(self) -> None:
         """Bring up to date what any earlier call has reached, since its result may be an object of any of it."""

@@ -41,7 +41,7 @@ from typing import Any, Final, NamedTuple
 
 from zcluster.host import platform
 from zcluster.tasks.shipping.globals import merging
-from zcluster.tasks.shipping.pickling import rebuild
+from zcluster.tasks.shipping.pickling import caches, rebuild
 from zcluster.tasks.shipping.pickling.placeholders import FORK, Unavailable, is_unavailable, warn
 from zcluster.tasks.shipping.setup import environment, registries
 
@@ -333,6 +333,7 @@ REGISTRIES: Final = {
     "codec search function": Registry("codecs", registries.read_search_functions, registries.write_search_function),
     "signal handler": Registry("signal", registries.read_signal_handlers, registries.write_signal_handler),
     "translation": Registry("gettext", registries.read_translations, registries.write_translation),
+    "cleared cache": Registry("functools", lambda _: caches.counts, caches.clear),
     "JAX option": Registry("jax", _read_jax, _write_jax, early=True),
 }
 CHANGED_BY: Final = {
