@@ -12,8 +12,7 @@ NET = """
     def large(): return LARGE.weight[0, :3].tolist()
     def traced(): return TRACED(torch.ones(4)).tolist()
     def train(model):
-        with torch.no_grad():
-            for weights in model.parameters(): weights.mul_(2)
+        for weights in model.parameters(): weights.data.mul_(2)
 """
 
 

@@ -103,6 +103,8 @@ LOCAL = _paths(
     tasks.client.cluster_aio tasks.client.dependants tasks.client.futures tasks.client.inputs tasks.client.loan
     tasks.client.printing tasks.client.signatures tasks.direct.remove_endpoint tasks.interrupt tasks.options
     tasks.revocation tasks.router tasks.running tasks.shared_files tasks.shipping.globals.changes
+    tasks.shipping.globals.binding tasks.shipping.globals.contents tasks.shipping.globals.tensors
+    tasks.shipping.pickling.caches tasks.shipping.pickling.value_types.has_identity
     tasks.shipping.globals.lifetimes tasks.shipping.globals.merging tasks.shipping.globals.untracked._refers_to
     tasks.shipping.payload.load_exception tasks.shipping.payload.outcome tasks.shipping.pickling.markers._State
     tasks.shipping.program tasks.shipping.script tasks.shipping.selection tasks.shipping.setup.applying

@@ -69,6 +69,21 @@ def test_a_task_s_write_outlasts_the_changes_of_the_program_once(tmp_path):
     check(tmp_path, text)
 
 
+def test_a_task_s_choice_among_globals_outlasts_another_change(tmp_path):
+    text = """
+        fast, slow = {"speed": 9}, {"speed": 1}
+        state = {"mode": fast, "order": [fast, slow], "step": 0}
+        def switch():
+            state["mode"] = slow
+            state["order"].reverse()
+        run(switch)
+        state["step"] += 1
+        state["order"].append(0)
+        assert run(lambda: state) == {"mode": slow, "order": [slow, fast, 0], "step": 1}, run(lambda: state)
+    """
+    check(tmp_path, text)
+
+
 def test_a_task_that_assigns_a_name_changes_no_other_global(tmp_path):
     text = """
         limits = [1]

@@ -249,8 +249,7 @@ class _Merge:
         if id(theirs) in self.results:
             return self.results[id(theirs)][0]
         is_foreign = id(theirs) in self._foreign
-        is_linked = id(ours) in self._linked
-        if ours is theirs or (is_foreign and is_linked) or (ours is base and (is_linked or id(theirs) in self._fixed)):
+        if ours is theirs or (ours is base and (id(ours) in self._linked or id(theirs) in self._fixed)):
             return theirs  # it is merged under its own name, or with the first global that holds it
         if (
             type(ours) is not type(theirs)
@@ -266,6 +265,8 @@ class _Merge:
             return ours
         kind = type(theirs)
         if kind is tuple is type(ours) is type(base) and len(ours) == len(base) == len(theirs) and not is_foreign:
+            if self._counts[1][id(theirs)] > 1:  # other places would keep this tuple, and its items
+                self._fixed.update(map(id, members(theirs).values()))
             items = tuple(map(self.value, ours, base, theirs))
             return theirs if all(map(operator.is_, items, theirs)) else items
         is_open = is_deep and not is_foreign and not is_frozen(theirs) and id(theirs) not in adopted
@@ -337,10 +338,10 @@ class _Merge:
         """Merge two lists if one side has only appended or neither has changed the length; otherwise one wins."""
         known = len(base)
         is_appended = self._alike(base, theirs[:known])
-        is_aligned = len(ours) == known or (is_appended and self._is_untouched(base, ours[:known]))
+        is_aligned = len(ours) == known or alike(base, ours[:known], None, set(map(id, members(ours).values())))
         if is_appended and not (is_aligned and members(theirs)):
             theirs[:known] = ours
-        elif is_aligned and (is_appended or len(theirs) == known):
+        elif is_aligned and (is_appended or len(ours) == len(theirs) == known):
             theirs[:known] = [*map(self.value, ours, base, theirs), *ours[known:]]
         elif self._is_untouched(base, ours[:known]):
             theirs += ours[known:]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pickle
 import sys
 import zlib
 from contextlib import suppress
 from typing import Any
 
 from zcluster.tasks.shipping.globals.contents import mutable_objects
+from zcluster.tasks.shipping.pickling.plain import Keep
 
 
 def _classes() -> tuple[Any, Any]:
@@ -28,15 +30,23 @@ def tensors_in(value: Any) -> list[Any]:
     return [each for one in found for each in ([one] if is_tensor(one) else [*one.parameters(), *one.buffers()])]
 
 
-def versions(tensors: list[Any]) -> list[int]:
-    """Return how often PyTorch has changed each tensor in place. It does not count in inference mode."""
-    return [0 if one.is_inference() else one._version for one in tensors]
+def _data(tensor: Any) -> Any:
+    """Return a tensor's bytes as an array, without a copy if it is contiguous and on the processor.
+
+    Raises:
+        Exception: It has no data, as on the device "meta".
+    """
+    return tensor.detach().to_dense().cpu().contiguous().reshape(-1).view(sys.modules["torch"].uint8).numpy()
 
 
 def content(tensor: Any) -> list[Any]:
-    """Return all that a calculation can tell of a tensor. Raises if it has no data, as on the device "meta"."""
-    data = tensor.detach().to_dense().cpu().contiguous().reshape(-1).view(sys.modules["torch"].uint8)
-    return [str((tensor.dtype, tensor.shape, tensor.device, tensor.requires_grad)), data.numpy().tobytes()]
+    """Return all that a calculation can tell of a tensor."""
+    return [str((tensor.dtype, tensor.shape, tensor.device, tensor.requires_grad)), _data(tensor).tobytes()]
+
+
+def fingerprint(tensors: list[Any], keep: Keep | None) -> bytes:
+    """Implement `changes.Fingerprint`. Large tensors are then compared as arrays are, by their pages."""
+    return pickle.dumps([pickle.PickleBuffer(_data(one)) for one in tensors], 5, buffer_callback=keep)
 
 
 def checksum(value: Any) -> int:
@@ -44,5 +54,5 @@ def checksum(value: Any) -> int:
     total = 0
     for tensor in tensors_in(value):
         with suppress(Exception):
-            total = zlib.crc32(content(tensor)[1], total)
+            total = zlib.crc32(_data(tensor), total)
     return total

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from zcluster.tasks.shipping.pickling.modules import attribute
 
-CACHE: Final[Any] = functools._lru_cache_wrapper
+CACHE: Final[Any] = type(functools.cache(int))
 counts: Final[dict[str, int]] = {}
 _watched: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 

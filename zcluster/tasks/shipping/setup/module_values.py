@@ -408,7 +408,8 @@ class ValueReader:
         if not _is_complete(filled):
             entry.code.append(value)  # a runner may keep its own, whose functions the pickler has not met
         if entry.reached and filled.action is not Action.KEEP and (found := tensors.tensors_in(value)):
-            entry.detector.add_part(functools.partial(_has_versions, found), tensors.versions(found), True)
+            with suppress(Exception):
+                entry.detector.add_snapshot(PickleSnapshot(found, tensors.fingerprint))
             if not _is_complete(filled):
                 slot = slot._replace(checksum=tensors.checksum(value))
                 filled = entry.slots[path] = filled._replace(checksum=slot.checksum)
@@ -614,10 +615,6 @@ def _dump_items(variables: Variables, known: set[int], items: list[Any]) -> tupl
     if is_new or b"Unavailable" in data:
         raise ValueError("the items need more than their pickle")
     return data, pickler.contents
-
-
-def _has_versions(found: list[Any], versions: list[int]) -> bool:
-    return tensors.versions(found) == versions
 
 
 def _is_small_and_flat(value: Any) -> bool:
