@@ -278,8 +278,8 @@ class _Merge:
         if is_deep and not is_foreign and kind is type(ours) is type(base) and self._merge_inside(ours, base, theirs):
             return theirs
         if is_unchanged:  # the runner may have changed it, or have an object in the place of a placeholder
-            has_classes = type(ours) is kind and any(map(is_unnamed_class, references([theirs], self._foreign)))
-            return theirs if has_classes or self._alike(theirs, ours) else ours
+            may_differ = type(ours) is kind and any(map(is_unnamed_class, references([theirs])))  # see `_keep`
+            return theirs if may_differ or self._alike(theirs, ours) else ours
         return ours if self._keep_ours and not self._is_untouched(base, ours) else theirs
 
     def _merge_inside(self, ours: Any, base: Any, theirs: Any) -> bool:

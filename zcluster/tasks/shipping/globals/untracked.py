@@ -183,7 +183,7 @@ class UntrackedVariables(Variables):
             return self._record(name, sent)
         if name in self.older:
             variable = self._refresh_older(name, sent, with_big)
-        elif sent or name.variable not in globals_of(name.module):
+        elif sent or name.variable not in globals_of(name.module) or name in self.aliases.outdated:
             variable = super()._refresh(name, sent, with_big)
         else:
             if name not in self._unsent:  # without a definition, a runner would not look for its next one
