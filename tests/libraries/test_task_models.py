@@ -29,6 +29,31 @@ def test_a_module_s_model_follows_the_training(tmp_path):
     check(tmp_path, text, net=NET)
 
 
+def test_an_optimizer_goes_on_training_its_model(tmp_path):
+    module = """
+        import torch
+        model = torch.nn.Linear(2, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.5)
+        def step(model, optimizer):
+            before = model.bias.item()
+            optimizer.zero_grad()
+            model(torch.ones(2)).sum().backward()
+            optimizer.step()
+            return round(before, 4), round(model.bias.item() - before, 4)
+    """
+    text = """
+        import torch, net
+        model = torch.nn.Linear(2, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.5)
+        if __name__ == "__main__":
+            run(lambda: bool(model.eval()))
+            for task in [lambda: net.step(net.model, net.optimizer), lambda: net.step(model, optimizer)] * 2:
+                assert run(task) == task()
+                task()
+    """
+    check(tmp_path, text, net=module)
+
+
 def test_a_traced_model_raises_once_it_is_trained(tmp_path):
     text = """
         import net, zcluster

@@ -123,6 +123,10 @@ def test_attributes_of_a_module_share_their_objects(tmp_path):
     check(tmp_path, text, graph=module)
 
 
+def test_a_module_may_have_a_lambda_with_a_slice(tmp_path):
+    check(tmp_path, "import texts; assert run(lambda: texts.tail('ab')) == 'b'", texts="tail = lambda text: text[1:]")
+
+
 def test_an_imported_list_gets_each_item_once(tmp_path):
     text = """
         from orders import waiting

@@ -31,11 +31,12 @@ _Slots = list[Any] | None
 _HOOKS: Final = frozenset(("__reduce__", "__reduce_ex__", "__getstate__"))
 
 
-def members(value: Any, known: dict[type, _Slots] | None = None) -> dict[Any, Any]:
+def members(value: Any, known: dict[type, _Slots] | None = None, opens_all: bool = False) -> dict[Any, Any]:
     """Return what an object holds besides plain values, under keys that an equal object has too.
 
     Args:
         known: a cache for the calls of one search.
+        opens_all: also look into the instances whose attributes may be more than their pickle, such as a library's.
     """
     kind = type(value)
     items: Iterable[tuple[Any, Any]] = ()
@@ -58,7 +59,7 @@ def members(value: Any, known: dict[type, _Slots] | None = None) -> dict[Any, An
         items = class_data(value).items() if is_unnamed_class(value) else ()
     else:
         known = {} if known is None else known
-        slots = known[kind] if kind in known else known.setdefault(kind, _slots_of(kind, value))
+        slots = known[kind] if kind in known else known.setdefault(kind, _slots_of(kind, value, opens_all))
         items = [] if slots is None else list(own_attributes(value).items())
         for slot in slots or ():
             with suppress(AttributeError):
@@ -79,18 +80,17 @@ def class_data(cls: type) -> dict[str, Any]:
     return {name: one for name, one in attributes if name[:2] != "__" and not hasattr(type(one), "__set__")}
 
 
-def _slots_of(kind: type, value: Any) -> _Slots:
-    """Return the slots of an instance; None if it is a library's, or chooses what its pickle has."""
-    is_own = is_python_instance(value) and is_defined_by_program(kind)
-    if kind is not types.SimpleNamespace and (
-        not is_own or any(_HOOKS & vars(one).keys() for one in kind.__mro__[:-1])
-    ):
+def _slots_of(kind: type, value: Any, opens_all: bool) -> _Slots:
+    """Return the slots of an instance; None if it stays closed."""
+    has_hooks = any(_HOOKS & vars(one).keys() for one in kind.__mro__[:-1])
+    is_open = opens_all or kind is types.SimpleNamespace or (not has_hooks and is_defined_by_program(kind))
+    if not is_open or not is_python_instance(value):
         return None
     described = [one for cls in kind.__mro__ for one in vars(cls).values() if type(one) is types.MemberDescriptorType]
     return [one for one in described if one.__name__ != "__dict__"]
 
 
-def references(roots: Iterable[Any], closed: Container[int] = ()) -> Iterator[Any]:
+def references(roots: Iterable[Any], closed: Container[int] = (), opens_all: bool = False) -> Iterator[Any]:
     """Yield the roots and the objects in them, once for each reference. Do not look into the `closed` ones."""
     queue, seen = list(roots), set()
     known: dict[type, _Slots] = {}
@@ -98,7 +98,7 @@ def references(roots: Iterable[Any], closed: Container[int] = ()) -> Iterator[An
         yield value
         if id(value) not in seen and id(value) not in closed:
             seen.add(id(value))
-            queue += members(value, known).values()
+            queue += members(value, known, opens_all).values()
 
 
 def holds_itself(value: Any, closed: Container[int]) -> bool:

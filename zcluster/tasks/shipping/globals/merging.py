@@ -189,7 +189,8 @@ class _Merge:
         self, ours: Any, theirs: Any, keep_ours: bool, links: Links, claim: Callable[[dict[int, Any]], bool]
     ) -> None:
         self.results: dict[int, tuple[Any, Any]] = {}  # by the `id` of a part of `theirs`: its result, and the part
-        self._keep_ours, self._claim = keep_ours, claim
+        self._keep_ours, self._claim, self._links = keep_ours, claim, links
+        self._taken: set[int] = set()  # the tensors among the results
         self._compared: _Compared = {}
         self._foreign, self._fixed = links.foreign, links.foreign | links.pinned
         self._linked = links.earlier.copy()  # the runner's objects that other places hold too, or have taken
@@ -199,7 +200,7 @@ class _Merge:
     @functools.cached_property
     def _counts(self) -> list[collections.Counter[int]]:
         """How often `ours` and `theirs` refer to each of their objects."""
-        return [collections.Counter(map(id, references([value], closed))) for value, closed in self._sides]
+        return [collections.Counter(map(id, references([value], closed, True))) for value, closed in self._sides]
 
     def _keep(self, ours: Any, theirs: Any) -> bool:
         """Let the runner's part stand for the program's, if nothing else refers into either, and both share alike."""
@@ -209,7 +210,7 @@ class _Merge:
             own, given = pair
             if own is given:
                 continue
-            parts = members(given, self._slots)
+            parts = members(given, self._slots, opens_all=True)
             if type(given) not in CONTAINERS and is_frozen(given):
                 if is_unnamed_class(given) and not self._alike(own, given):  # the base has this class as it is now
                     return False
@@ -220,7 +221,7 @@ class _Merge:
                 return False
             met.append(id(given))
             if parts and first is pair:
-                own_parts = members(own, self._slots)
+                own_parts = members(own, self._slots, opens_all=True)
                 todo += [(own_parts[key], part) for key, part in parts.items() if key in own_parts]
         kept = {id(own): own for own, _ in pairs.values()}
         if len(kept) < len(pairs):
@@ -249,7 +250,8 @@ class _Merge:
         if id(theirs) in self.results:
             return self.results[id(theirs)][0]
         is_foreign = id(theirs) in self._foreign
-        if ours is theirs or (ours is base and (id(ours) in self._linked or id(theirs) in self._fixed)):
+        is_linked = id(ours) in self._linked and not tensors.is_tensor(ours)
+        if ours is theirs or (ours is base and (id(theirs) in self._fixed or is_linked)):
             return theirs  # it is merged under its own name, or with the first global that holds it
         if (
             type(ours) is not type(theirs)
@@ -264,6 +266,8 @@ class _Merge:
         if is_unchanged and (type(theirs) in PLAIN or theirs is ABSENT or self._keep(ours, theirs)):
             return ours
         kind = type(theirs)
+        if not is_foreign and kind is type(ours) is type(base) and tensors.have_same_form(ours, theirs):
+            return self._tensor(ours, theirs, is_unchanged or (self._keep_ours and not self._alike(base, ours)))
         if kind is tuple is type(ours) is type(base) and len(ours) == len(base) == len(theirs) and not is_foreign:
             if self._counts[1][id(theirs)] > 1:  # other places would keep this tuple, and its items
                 self._fixed.update(map(id, members(theirs).values()))
@@ -281,6 +285,15 @@ class _Merge:
             may_differ = type(ours) is kind and any(map(is_unnamed_class, references([theirs])))  # see `_keep`
             return theirs if may_differ or self._alike(theirs, ours) else ours
         return ours if self._keep_ours and not self._is_untouched(base, ours) else theirs
+
+    def _tensor(self, ours: Any, theirs: Any, has_won: bool) -> Any:
+        """Put the winner's data into the runner's tensor if that can stay, because its optimizer goes on using it."""
+        is_free = id(ours) not in self._taken and (id(ours) not in self._linked or self._links.has_token(theirs))
+        result = ours if is_free and id(theirs) not in self._fixed else theirs
+        result.data = (ours if has_won else theirs).data
+        self._taken.add(id(result))
+        self.results[id(theirs)] = result, theirs
+        return result
 
     def _merge_inside(self, ours: Any, base: Any, theirs: Any) -> bool:
         """Merge the objects in a holder such as a partial. Return whether all of the runner's changes fit into them."""

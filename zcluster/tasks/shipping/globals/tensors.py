@@ -6,6 +6,7 @@ import pickle
 import sys
 import zlib
 from contextlib import suppress
+from operator import attrgetter
 from typing import Any
 
 from zcluster.tasks.shipping.globals.contents import mutable_objects
@@ -37,6 +38,12 @@ def _data(tensor: Any) -> Any:
         Exception: It has no data, as on the device "meta".
     """
     return tensor.detach().to_dense().cpu().contiguous().reshape(-1).view(sys.modules["torch"].uint8).numpy()
+
+
+def have_same_form(one: Any, other: Any) -> bool:
+    """Return whether two objects of one type are tensors that can take each other's data."""
+    form = attrgetter("dtype", "shape", "device", "layout", "requires_grad")
+    return is_tensor(one) and not one.is_nested and not other.is_nested and form(one) == form(other)
 
 
 def content(tensor: Any) -> list[Any]:

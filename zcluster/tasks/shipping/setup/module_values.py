@@ -57,7 +57,7 @@ from zcluster.tasks.shipping.globals.contents import holds_itself, mutable_objec
 from zcluster.tasks.shipping.globals.reach import track_code, track_names
 from zcluster.tasks.shipping.globals.variables import LIGHT_BYTES_MAX, Variables, is_replaced
 from zcluster.tasks.shipping.pickling import caches
-from zcluster.tasks.shipping.pickling.bytecode import uses
+from zcluster.tasks.shipping.pickling.bytecode import analyze, uses
 from zcluster.tasks.shipping.pickling.classes import is_defined_by_program
 from zcluster.tasks.shipping.pickling.lazy_imports import is_waiting, peek, statement_of
 from zcluster.tasks.shipping.pickling.mocks import is_mock
@@ -329,7 +329,7 @@ class ValueReader:
         assert self.own is not None
         entry.detector.add_function(function)
         if entry.proven or not self.own.has_code(function) or function.__name__ == "<lambda>":
-            code = plain_pickle(Evaluated(marshal.loads, marshal.dumps(function.__code__, 2)))
+            code = plain_pickle(Evaluated(marshal.loads, analyze(function.__code__).bytes))
             entry.slots[*path, "__code__"] = Slot(Action.REPLACE, code, False)
         for name in ("__defaults__", "__kwdefaults__") if entry.detailed else ():
             defaults = getattr(function, name)
