@@ -193,7 +193,7 @@ class _Merge:
         self._taken: set[int] = set()  # the tensors among the results
         self._compared: _Compared = {}
         self._foreign, self._fixed = links.foreign, links.foreign | links.pinned
-        self._linked = links.earlier.copy()  # the runner's objects that other places hold too, or have taken
+        self._linked = links.earlier | links.foreign  # the runner's objects that other places hold too, or have taken
         self._slots: dict[type, Any] = {}  # see `members`
         self._sides = (ours, links.earlier - {id(ours)}), (theirs, links.foreign)
 
@@ -312,7 +312,8 @@ class _Merge:
 
     def _is_untouched(self, base: Any, ours: Any) -> bool:
         """Return whether the runner has left a part as it was. Its changes in shared objects are merged elsewhere."""
-        return alike(base, ours, None, self._linked)
+        is_whole = ours is self._sides[0][0]
+        return alike(base, ours, None, self._linked - {id(ours)} if is_whole else self._linked)
 
     def _way_to_merge(self, ours: Any, base: Any, theirs: Any) -> Callable[[Any, Any, Any], Any] | None:
         """Return the method that merges three objects of one type part by part; None if one of them must win."""
