@@ -522,11 +522,14 @@ class Program(BasicProgram):
         definitions = self._setup.definitions
         if self._follows_setup:
             self._setup.note_submitted([*target.code, *target.reads], function)
-        detector = ChangeDetector()
-        detector.add(self._follow([*target.code, *self._prepared_by], target.reads, target.reach, target.handles))
-        if definitions is not self._setup.definitions:  # which decides what can be pickled by name
-            target = self._find_target(function)
-        selection, big = self._selector.select(target.reads, self._reach(target), self._scripts(target.reads))
+        for is_first in (True, False):  # again if the further globals of the selection share objects with modules
+            detector = ChangeDetector()
+            detector.add(self._follow([*target.code, *self._prepared_by], target.reads, target.reach, target.handles))
+            if definitions is not self._setup.definitions:  # which decides what can be pickled by name
+                target = self._find_target(function)
+            selection, big = self._selector.select(target.reads, self._reach(target), self._scripts(target.reads))
+            if not is_first or not self._follows_setup or not self._setup.follow_aliases():
+                break
         context = self._context(selection, options, target.handles)
         prepared = PreparedCall(target.definition, context)
         if target.detector is not None:

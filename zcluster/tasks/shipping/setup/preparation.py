@@ -237,7 +237,7 @@ class SetupDescriber:
             if not is_local or not reached.detector.all_unchanged():
                 self.refresh()
                 reached = self._search(code, with_settings)
-        while self._follow_aliases():
+        while self.follow_aliases():
             reached = self._search(code, with_settings)
         if len(self._reached) >= REACHED_MAX:
             self._reached.clear()
@@ -247,7 +247,7 @@ class SetupDescriber:
         self._rules.submitted.drop_searches()
         return reached.detector
 
-    def _follow_aliases(self) -> bool:
+    def follow_aliases(self) -> bool:
         """Read the modules again whose attributes have missing or outdated tokens. Return whether there were any."""
         names = {name.module for name in self._variables.aliases.outdated} & self._modules.keys()
         outdated = [self._modules[name] for name in sorted(names) if self._modules[name].follow_aliases()]
