@@ -311,12 +311,15 @@ class ModuleApplier:
             rebound.add(holder := self._blocked.pop(path))
             self._restore(holder)
             self._applied.pop(holder, None)
-        places = {path: (id(one.owner), path[-1]) for path, one in self._assignments.items()}
         inside = [path for path in self._applied if any(path[:length] in rebound for length in range(1, len(path)))]
         given_up = {*inside, *(self._applied.keys() - state.slots.keys())}
-        restored = {places[path] for path in given_up & places.keys()}  # a second name of an owner may lead there too
+        # A second name of an owner leads to the same place. Its slot must be applied afresh after the restoring.
+        if restored := {(id(self._assignments[path].owner), path[-1]) for path in given_up & self._assignments.keys()}:
+            steps = {step for _, step in restored}
+            others = [path for path in self._applied if path[-1] in steps]
+            given_up.update(path for path in others if (id(value_at(self._module, path[:-1])), path[-1]) in restored)
         for path in reversed(list(self._applied)):
-            if path in given_up or places.get(path) in restored:
+            if path in given_up:
                 self._restore(path)
                 self._held_back.pop(path, None)
                 self._links.pop(path, None)
