@@ -312,7 +312,8 @@ class _Merge:
 
     def _is_untouched(self, base: Any, ours: Any) -> bool:
         """Return whether the runner has left a part as it was. Its changes in shared objects are merged elsewhere."""
-        is_whole = ours is self._sides[0][0]
+        (root, _), (their_root, _) = self._sides
+        is_whole = ours is root and id(their_root) not in self._foreign  # then no other merge has its changes
         return alike(base, ours, None, self._linked - {id(ours)} if is_whole else self._linked)
 
     def _way_to_merge(self, ours: Any, base: Any, theirs: Any) -> Callable[[Any, Any, Any], Any] | None:
