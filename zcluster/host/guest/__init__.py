@@ -5,6 +5,7 @@
     modules    keeping each module of zcluster loaded once, when a test resets `sys.modules`
     threads    background threads that outlive an exception
     leaving    what happens when the last client closes
+    children   what a pool needs if `multiprocessing` starts its workers
 
 This package imports nothing else of zcluster. The clock is in `platform.clock`, and signal handlers are in
 `client.shield`.

@@ -1,76 +1,113 @@
 """The result objects of a pool. They derive from the standard ones only for `isinstance` and for type checkers.
 
-Their outcomes are delivered by one thread at a time. An unfinished result keeps its pool alive, and is listed in the
-pool's `_cache`.
+An unfinished result keeps its pool alive, and is listed in the pool's `_cache`.
 """
 
 from __future__ import annotations
 
 import multiprocessing.pool
+import queue
 import sys
 import threading
-from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from functools import partial
 
-from zcluster.client.shield import ThreadWakeup, wait_checking_signals
-from zcluster.host.platform.clock import monotonic
+from zcluster.base.text.notices import notify
+from zcluster.direct.wire import current_carrier
+from zcluster.multiprocessing._pool.line import Line
 
+TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from zcluster.multiprocessing._pool.traffic import PoolSubmitter
+    from collections.abc import Callable, Sequence
+    from typing import Any, Self
 
+    from zcluster.multiprocessing._pool import Pool
+
+    Outcome = tuple[bool, Any]
+    """(True, result) or (False, exception)."""
+    Callback = Callable[[Any], object] | None
     _StandardIterator = multiprocessing.pool.IMapIterator[Any]
 else:
     _StandardIterator = multiprocessing.pool.IMapIterator
 
-Outcome = tuple[bool, Any]
-"""(True, result) or (False, exception)."""
-Callback = Callable[[Any], object] | None
+
+class Callbacks(Line):
+    """Runs a pool's callbacks. As in the standard pool, later outcomes wait for a callback, and calls do not."""
+
+    is_stopped = False
+    _has_told_of_death = False
+
+    def tell_of_death(self, error: BaseException) -> None:
+        """Print a notice at the first WorkerDied, because many programs never read their results."""
+        died = getattr(sys.modules.get("zcluster.task_errors"), "WorkerDied", ())
+        if not self._has_told_of_death and isinstance(error, died):
+            self._has_told_of_death = True
+            notify(f"a call of the pool was lost, so its result raises WorkerDied: {error}")
 
 
-class Owner(Protocol):
-    _cache: dict[int, object]
-    _traffic: PoolSubmitter
+class Receiver:
+    """Takes the outcomes of one request.
 
+    Attributes:
+        may_batch: its calls may be sent together.
+        carrier: of the span in which the request was made.
+    """
 
-class _Pending:
-    def __init__(self, pool: Owner) -> None:
-        self._pool: Owner | None = pool
+    may_batch = False
+    _has_callback = False
+
+    def __init__(self, pool: Pool) -> None:
+        self.carrier = current_carrier()
+        self._pool: Pool | None = pool
+        self._callbacks = pool._callbacks
         pool._cache[id(self)] = self
 
-    def _leave_pool(self) -> None:
-        if self._pool is not None:
-            del self._pool._cache[id(self)]
+    def receive(self, index: int, outcomes: Sequence[Outcome]) -> None:
+        """Take the outcomes of consecutive calls, from any thread. This neither blocks nor runs the program's code."""
+        for is_success, value in outcomes:
+            if not is_success:
+                self._callbacks.tell_of_death(value)
+        if self._has_callback or self._callbacks.jobs:
+            self._callbacks.add(partial(self._accept_late, index, outcomes))
+        else:
+            self._accept(index, outcomes)
+
+    def _accept_late(self, index: int, outcomes: Sequence[Outcome]) -> None:
+        if not self._callbacks.is_stopped:
+            self._accept(index, outcomes)
+
+    def _accept(self, index: int, outcomes: Sequence[Outcome]) -> None:
+        raise NotImplementedError
+
+    def leave_pool(self) -> None:
+        if (pool := self._pool) is not None:
+            pool._cache.pop(id(self), None)
             self._pool = None
 
 
-class CallResult(_Pending, multiprocessing.pool.AsyncResult[Any]):
+class CallResult(Receiver, multiprocessing.pool.AsyncResult["Any"]):
     """The result of `apply_async`. It is ready once its callback has run."""
 
     _awaited: threading.Event | None = None
+    _is_ready = False
+    _success = True
+    _value: Any = None
 
-    def __init__(self, pool: Owner, callback: Callback, error_callback: Callback) -> None:
+    def __init__(self, pool: Pool, callback: Callback, error_callback: Callback) -> None:
         super().__init__(pool)
-        self._callback = callback
-        self._error_callback = error_callback
-        self._is_ready = False
-        self._success = True
-        self._value: Any = None
+        self._callback, self._error_callback = callback, error_callback
+        self._has_callback = callback is not None or error_callback is not None
 
-    def receive(self, index: int, outcome: Outcome) -> None:
-        self._success, self._value = outcome
+    def _accept(self, index: int, outcomes: Sequence[Outcome]) -> None:
+        self._success, self._value = outcomes[0]
         try:
-            if self._success and self._callback:
-                self._callback(self._value)
-            if not self._success and self._error_callback:
-                self._error_callback(self._value)
+            if callback := self._callback if self._success else self._error_callback:
+                callback(self._value)
         except BaseException:  # in the standard pool, an exception from a callback causes a hang
             threading.excepthook(threading.ExceptHookArgs((*sys.exc_info(), threading.current_thread())))
         self._become_ready()
 
     def _become_ready(self) -> None:
-        self._leave_pool()
+        self.leave_pool()
         self._is_ready = True
         if self._awaited is not None:
             self._awaited.set()
@@ -79,142 +116,105 @@ class CallResult(_Pending, multiprocessing.pool.AsyncResult[Any]):
     def _event(self) -> threading.Event:
         """The event for waiting threads. It is created lazily, because that costs as much as submitting a call."""
         event: threading.Event = self._awaited or vars(self).setdefault("_awaited", threading.Event())
-        if self._is_ready:  # the results thread may have checked for the event before it existed
+        if self._is_ready:  # the delivering thread may have checked for the event before it existed
             event.set()
         return event
 
-    def is_lone(self) -> bool:
-        """Return whether this is its pool's only unfinished result."""
-        return self._pool is not None and len(self._pool._cache) == 1
-
     def ready(self) -> bool:
-        """Return whether the result is ready. If it is not, the pool stops holding calls back; see `loops`."""
-        if not self._is_ready and (pool := self._pool) is not None:
-            pool._traffic.loop.end()
         return self._is_ready
 
-    def successful(self) -> bool:
-        if not self.ready():
-            raise ValueError(f"{self!r} not ready")
-        return self._success
-
     def wait(self, timeout: float | None = None) -> None:
-        if not self.ready():
-            wait_checking_signals(self._event.wait, timeout)
-
-    def get(self, timeout: float | None = None) -> Any:
-        if not self.ready() and not wait_checking_signals(self._event.wait, timeout):
-            raise multiprocessing.TimeoutError
-        if not self._success:
-            raise self._value
-        return self._value
+        if not self._is_ready:
+            self._event.wait(timeout)
 
 
-class ChunkResults(CallResult, multiprocessing.pool.MapResult[Any]):
+class ChunkResults(CallResult, multiprocessing.pool.MapResult["Any"]):
     """The result of `map_async`. It is ready when all chunks have ended, and raises the first failure to arrive.
 
     Programs read `_number_left` and `_chunksize` for their progress bars.
     """
 
-    def __init__(self, pool: Owner, length: int, chunksize: int, callback: Callback, error_callback: Callback) -> None:
+    def __init__(self, pool: Pool, length: int, chunksize: int, callback: Callback, error_callback: Callback) -> None:
         super().__init__(pool, callback, error_callback)
         self._value = [None] * length
         self._chunksize = chunksize
-        self._number_left = 0
-        if chunksize > 0:
-            self._number_left = -(-length // chunksize)
+        self._number_left = -(-length // chunksize) if chunksize > 0 else 0
+        self._accepting = threading.RLock()
         if not self._number_left:  # the standard pool also calls no callback for an empty map
             self._become_ready()
 
-    def receive(self, index: int, outcome: Outcome) -> None:
-        if self._success and outcome[0]:
-            start = index * self._chunksize
-            self._value[start : start + self._chunksize] = outcome[1]
-        elif self._success:
-            self._success, self._value = outcome
-        self._number_left -= 1
-        if not self._number_left:
-            super().receive(0, (self._success, self._value))
+    def _accept(self, index: int, outcomes: Sequence[Outcome]) -> None:
+        with self._accepting:
+            for number, (is_success, value) in enumerate(outcomes, index):
+                if self._success and is_success:
+                    self._value[number * self._chunksize : (number + 1) * self._chunksize] = value
+                elif self._success:
+                    self._success, self._value = False, value
+            self._number_left -= len(outcomes)
+            if self._number_left:
+                return
+        super()._accept(0, [(self._success, self._value)])
 
 
-class ResultIterator(_Pending, _StandardIterator):
+class ResultIterator(Receiver, _StandardIterator):
     """The results of `imap` or `imap_unordered`. Iteration can continue after a call's exception has been raised.
 
     Attributes:
         consumed: the number of results that have been taken.
-        on_consumed: a function that is called once, after the next result has been taken.
+        on_consumed: a function that is called after each of them.
     """
 
-    def __init__(self, pool: Owner, is_ordered: bool) -> None:
+    def __init__(self, pool: Pool, is_ordered: bool) -> None:
         super().__init__(pool)
         self.consumed = 0
         self.on_consumed: Callable[[], None] | None = None
         self._is_ordered = is_ordered
         # Consumers never take this lock, since Ctrl-C or a signal handler could interrupt them while they hold it.
-        self._receiving = threading.Lock()
-        self._wakeup = ThreadWakeup()
-        self._items: deque[Outcome] = deque()
-        # Outcomes that arrived out of order, by the index of the first outcome of each tuple.
-        self._early: dict[int, tuple[Outcome, ...]] = {}
-        self._index = 0  # the number of outcomes that have entered `_items`
+        self._accepting = threading.Lock()
+        self._due: queue.SimpleQueue[Outcome | None] = queue.SimpleQueue()  # None follows the last outcome
+        self._early: dict[int, Sequence[Outcome]] = {}  # by the index of the first of each
+        self._index = 0  # the number of outcomes that have entered `_due`
         self._length: int | None = None
 
-    def receive(self, index: int, *outcomes: Outcome) -> None:
-        """Accept the outcomes of consecutive calls, the first of which has this index."""
-        with self._receiving:
-            if not self._is_ordered:
-                index = self._index
-            self._early[index] = outcomes
-            while due := self._early.pop(self._index, None):
-                self._items += due
-                self._index += len(due)
-            self._announce()
+    def _accept(self, index: int, outcomes: Sequence[Outcome]) -> None:
+        with self._accepting:
+            if self._is_ordered and index != self._index:
+                self._early[index] = outcomes
+                return
+            while outcomes:
+                for outcome in outcomes:
+                    self._due.put(outcome)
+                self._index += len(outcomes)
+                outcomes = self._early.pop(self._index, ())
+            if self._index == self._length:
+                self._end()
 
     def end_at(self, length: int) -> None:
-        with self._receiving:
+        with self._accepting:
             self._length = length
-            self._announce()
+            if self._index == length:
+                self._end()
 
-    def _announce(self) -> None:
-        if self._index == self._length:
-            self._leave_pool()
-        self._wake()
-
-    def _wake(self) -> None:
-        if not self._wakeup.is_set():
-            self._wakeup.set()
+    def _end(self) -> None:
+        self.leave_pool()
+        self._due.put(None)
 
     def __iter__(self) -> Self:
         return self
 
-    def _wait_for_outcome(self, timeout: float | None) -> Outcome:
-        deadline = monotonic() + (timeout or 0)
-        try:
-            while True:
-                was_complete = self._pool is None
-                with suppress(IndexError):
-                    return self._items.popleft()
-                if was_complete:
-                    raise StopIteration
-                if not self._wakeup.wait(None if timeout is None else max(0.0, deadline - monotonic())):
-                    raise multiprocessing.TimeoutError
-        finally:
-            if self._items or self._pool is None:  # another consumer may be waiting
-                self._wake()
-
     def next(self, timeout: float | None = None) -> Any:
         try:
-            outcome = self._items.popleft()
-        except IndexError:
-            outcome = None
-        is_success, value = outcome or self._wait_for_outcome(timeout)
+            outcome = self._due.get(True, timeout and max(0, timeout))
+        except queue.Empty:
+            raise multiprocessing.TimeoutError from None
+        if outcome is None:
+            self._due.put(None)  # for the next consumer
+            raise StopIteration
         self.consumed += 1
-        on_consumed = self.on_consumed
-        if on_consumed is not None:
-            self.on_consumed = None
-            on_consumed()
-        if not is_success:
-            raise value
-        return value
+        if self.on_consumed is not None:
+            self.on_consumed()
+        if not outcome[0]:
+            raise outcome[1]
+        return outcome[1]
 
     __next__ = next

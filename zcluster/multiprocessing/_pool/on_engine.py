@@ -1,0 +1,125 @@
+"""A port's `Pool` on the direct engine: a dead worker is replaced, and only its running call fails."""
+
+from __future__ import annotations
+
+import threading
+from multiprocessing import pool as standard
+
+from zcluster.base.text.notices import notify
+from zcluster.direct import wire
+from zcluster.direct.engine import Engine
+from zcluster.host.guest import children
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from multiprocessing.process import BaseProcess
+    from typing import Any
+
+    from zcluster.direct.engine import Call, Place
+    from zcluster.direct.worker import Setup
+    from zcluster.multiprocessing._pool.results import Receiver
+
+EXPORT_S = 2.0
+"""How long `terminate` lets idle workers export their spans."""
+
+
+class EngineBackend(Engine):
+    """A `Backend`. The target of a call is its receiver.
+
+    Raises:
+        InitializerFailed: The fork server cannot import the script.
+    """
+
+    def __init__(self, count: int, new_process: Callable[..., Any], setup: Setup, on_room: Callable[[], None]) -> None:
+        super().__init__(count, new_process, setup)
+        self.processes: list[Any] = []
+        self._on_room = on_room
+        self._killed_starts = 0
+        try:
+            for place in self.places:
+                self.processes.append(self.start_worker(place))
+        except BaseException as error:
+            self.end()
+            if isinstance(error, EOFError | ConnectionError):
+                from zcluster.errors import InitializerFailed
+
+                raise InitializerFailed(children.FORK_SERVER_FAILED) from None
+            raise
+        self.thread.start()
+
+    def send(
+        self, receiver: Receiver, index: int, function: Callable[..., Any], args: Any, keywords: Any, named: Any = None
+    ) -> None:
+        call = self.pack(receiver, index, function, args, keywords, receiver.carrier, named)
+        if isinstance(call, BaseException):
+            receiver.receive(index, [(False, call)])
+            return
+        self.put(call)
+        if self.error is not None:
+            self._fail_all(self.pop_waiting())
+
+    def send_chunk(
+        self, receiver: Receiver, index: int, function: Callable[..., Any], items: tuple[Any, ...], are_tuples: bool
+    ) -> None:
+        mapper = vars(standard)["starmapstar" if are_tuples else "mapstar"]
+        self.send(receiver, index, mapper, ((function, items),), {}, function)
+
+    def has_room(self, bytes_max: int) -> bool:
+        return self.error is not None or super().has_room(bytes_max)
+
+    def abandon(self) -> None:
+        self.is_stopped = True
+        self.wake()
+
+    def terminate(self) -> None:
+        if self.is_traced and not (self.waiting or self.flying):
+            self.close()
+            self.thread.join(EXPORT_S)
+        self.abandon()
+        self.join()
+
+    def join(self) -> None:
+        if self.thread is not threading.current_thread():
+            self.thread.join()
+
+    def finish(self, call: Call, is_success: bool, value: Any) -> None:
+        if not self.is_stopped:
+            call[0].receive(call[1], ((is_success, value),))
+
+    def on_turn(self, outcomes: int, is_quiet: bool) -> None:
+        self._on_room()
+
+    def on_unloadable(self, call: Call, error: BaseException) -> None:
+        from zcluster.errors import Unpicklable
+
+        failure = Unpicklable(f"the call's result or exception cannot be unpickled: {error!r}")
+        failure.__cause__ = error
+        self.finish(call, False, failure)
+
+    def on_exit(self, place: Place, process: BaseProcess, code: int | None) -> None:
+        ticket = place.cells[wire.TICKET]
+        self.processes.remove(process)
+        is_starting = place.cells[wire.PHASE] == wire.STARTING
+        self._killed_starts = self._killed_starts + 1 if is_starting else 0
+        if ticket in self.flying or is_starting:
+            from zcluster.errors import InitializerFailed, WorkerDied
+            from zcluster.system.process import describe_exit
+
+            how = describe_exit(code)
+            if ticket in self.flying:
+                self.finish(self.land(ticket), False, WorkerDied(f"the worker {process.name} has ended ({how})"))
+            elif (code or 0) >= 0 or self._killed_starts >= self.count + children.KILLED_STARTS_MAX:
+                text = f"a worker has ended ({how}) in the script's import or in the initializer"
+                raise InitializerFailed(f"{text}. If it has raised an error, that is above. {children.GUARD}")
+        self.processes.append(self.start_worker(place))
+        self._on_room()
+
+    def on_error(self, error: BaseException) -> None:
+        notify(f"the pool has failed, because {error}")
+        self._fail_all(self.unfinished())
+        self._on_room()
+
+    def _fail_all(self, calls: list[Call]) -> None:
+        for receiver, index, *_ in calls:
+            receiver.receive(index, [(False, self.error)])
