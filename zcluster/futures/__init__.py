@@ -1,54 +1,38 @@
-"""The standard `concurrent.futures`, with a `ProcessPoolExecutor` that runs its calls through zcluster.
+"""The standard `concurrent.futures`, with a `ProcessPoolExecutor` that is faster for quick calls and large arrays.
 
     from zcluster.futures import ProcessPoolExecutor
 
 Every other name and submodule is the standard object itself.
 
-The standard library starts the workers, with the start method in force. They are the program's children, and calls
-travel by the standard's pickle rules. Nothing of the program is analysed or sent, so lambdas need `zcluster.Executor`.
-A `numpy.memmap` argument arrives as a copy, workers print to the program's own streams, no call runs twice, and a dead
-worker breaks the pool. Only the following differences remain.
+The standard library starts the workers, with the start method in force, and no cluster is started. Calls travel by the
+standard's pickle rules, and begin in the standard's order. Nothing of the program is analysed or sent, so lambdas need
+`zcluster.Executor`. No call runs twice, and a dead worker breaks the pool. Only the following differences remain.
 
 Calls:
 
-* `submit` pickles the call at once. It waits while the router's queue is full, or while much data is in flight. The
-  first `submit` also waits for the start of a private cluster.
-* A result is unpickled when the program first asks for it. So a result that cannot be unpickled breaks the pool only
-  then.
-* Calls use pickle's protocol 5. An array arrives writable and in its own byte order.
-* A worker may get several calls in advance. If one is slow, those behind it are taken back. Until then, another worker
-  may begin later calls first.
-* The futures are `zcluster.TaskFuture` objects. The oldest `max_workers + 1` unfinished calls count as running, and so
-  do those that have started. The standard pool may count up to `max_workers` more.
-
-Processes:
-
-* The first `submit` starts all workers, with every start method. The standard pool does that only with "fork".
-* Each worker is the leader of its own Unix session. So Ctrl-Z reaches only the program, and a worker can neither open
-  `/dev/tty` nor call `os.setsid` or `os.setpgrp`. Ctrl-C and the other signals that end a process group reach the
-  workers through a further child, a shell. If KeyboardInterrupt ends the program outside a `with` block, unfinished
-  calls are stopped.
-* When a worker ends or the program dies, the worker's process group is killed.
-* If a worker cannot import the script, its traceback is not printed, but is the cause of `BrokenProcessPool`.
-* A worker flushes its standard streams after each call, and imports a part of zcluster. With "forkserver", the fork
-  server imports that part once for all workers. Under gevent, a forked worker has an event loop of its own, so it
-  cannot use the sockets that it has inherited.
-* More than 64 workers are divided among at most nine nodes of equal size, so the pool may have fewer workers than
-  requested, and then prints a notice.
-* The private cluster and two threads stay for three seconds after the shutdown, so that the next pool can reuse them.
-  A fork in that time gives the DeprecationWarning about threads.
+* `submit` pickles the call at once. So it waits while the unfinished calls have more than 128 MB.
+* While calls are quick, up to 1,024 of them count as running, and cannot be cancelled one by one. If they turn slow,
+  those that have not begun are pending again within about 0.1 s. `cancel_futures=True` reaches them in any case.
+* While a worker has further calls, its results may arrive up to 4 ms late.
 * Of the standard pool's private attributes, `_processes`, `_broken`, `_shutdown_thread` and those that hold its
   arguments work.
 
-Without a script, as in a notebook or with `python -c`, the calls see what they see on a `zcluster.Executor` with
-`track_changes=False`. The workers are then not the program's children, so `_processes` raises NotSupported; use
-`kill_workers()`. Only a lost call breaks that pool, and other calls may start before the program has heard of the loss.
+Processes:
 
-Each worker imports this package along with the script, so only the first submit loads the rest of zcluster.
+* When the program dies, its workers are killed. One that is still importing the script ends after that import.
+* A worker flushes its standard streams after each call, and imports a small part of zcluster. Under gevent, a forked
+  worker has an event loop of its own, so it cannot use the sockets that it has inherited.
+
+Without a script, as in a notebook or with `python -c`, the calls see what they see on a `zcluster.Executor` with
+`track_changes=False`, and that class's limits on processes apply. The workers are then not the program's children, so
+`_processes` raises NotSupported; use `kill_workers()`. Only a lost call breaks that pool, and other calls may start
+before the program has heard of the loss. A result is unpickled when the program first asks for it.
+
+Each worker imports this package along with the script, so only the first submit loads the engine.
 
     process                       the class, with the standard's interface
-    ported                        the `Executor` behind it, and its private cluster
-    backend                       its futures, and how the pool breaks
+    on_engine                     its calls on the direct engine
+    ported, backend               without a script: the `Executor` behind it, its futures, and how it breaks
     thread, interpreter, _base    the standard modules
 """
 

@@ -7,6 +7,7 @@ back if they turn slow.
 from __future__ import annotations
 
 import concurrent.futures.process as standard
+import os
 import threading
 import traceback
 from concurrent.futures import Future, InvalidStateError
@@ -101,7 +102,8 @@ class EngineExecutor(Engine):
         self._processes[process.pid] = process
 
     def wakeup(self) -> None:
-        self.close()
+        if self._pid == os.getpid():  # in a fork, a thread that is gone may hold the lock
+            self.shutdown(wait=False)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         with self._submitting:
