@@ -17,6 +17,9 @@ class Backend(Protocol):
     count: int
     processes: list[Any]
 
+    def prepare(self, function: Callable[..., Any]) -> Any:
+        """Return what stands for a request's function in `send` and `send_chunk`. The submitting thread calls this."""
+
     def send(self, receiver: Receiver, index: int, function: Callable[..., Any], args: Any, keywords: Any) -> None:
         """Pickle a call now, because an input may change its item afterwards. An error becomes the call's outcome."""
 
@@ -27,6 +30,9 @@ class Backend(Protocol):
 
     def has_room(self, bytes_max: int) -> bool:
         """Return whether the unfinished calls are smaller than `bytes_max`, or too few to keep the workers busy."""
+
+    def attend(self, is_over: Callable[[], bool]) -> None:
+        """Note that this thread will wait for a result. The thread may work for the backend until `is_over()`."""
 
     def close(self) -> None:
         """Release the workers after the last outcome. No further call will come."""

@@ -85,6 +85,7 @@ class Feeder:
 
     # -- requests -----------------------------------------------------------------------------------------------------
     def apply(self, result: CallResult, function: Callable[..., Any], args: Any, keywords: Any) -> None:
+        function = self.backend.prepare(function)
         if not self._line.jobs and self.backend.has_room(FLIGHT_BYTES):
             self.backend.send(result, 0, function, args, keywords)
         else:
@@ -92,6 +93,7 @@ class Feeder:
             self._line.add(partial(self._complete, request, FLIGHT_BYTES))
 
     def map(self, result: ChunkResults, function: Callable[..., Any], items: Iterable[Any], are_tuples: bool) -> None:
+        function = self.backend.prepare(function)
         request = self._map(result, function, items, are_tuples)
         is_lazy = type(items) not in (list, tuple, range)
         while not is_lazy and not self._line.jobs and self.backend.has_room(FLIGHT_BYTES):
@@ -118,6 +120,7 @@ class Feeder:
         self, result: ResultIterator, function: Callable[..., Any], items: Iterable[Any], size: int, ahead: int | None
     ) -> None:
         """Send chunks of `size` items, or single calls for 1. At most `ahead` of them are not yet consumed."""
+        function = self.backend.prepare(function)
         job = partial(self._complete, self._imap(result, function, items, size, ahead), READ_AHEAD_BYTES)
         if ahead is not None:  # it waits for its consumer, which may wait for later calls, so it must leave the line
             result.on_consumed = self.wake
@@ -141,7 +144,7 @@ class Feeder:
         result.end_at(count + (source.error is not None))
 
     def _fail_in_turn(self, result: Receiver, index: int, error: BaseException) -> None:
-        self.backend.send(_Failure(result, error), index, int, (), {})  # type: ignore[arg-type]
+        self.backend.send(_Failure(result, error), index, self.backend.prepare(int), (), {})  # type: ignore[arg-type]
 
     # -- the input threads --------------------------------------------------------------------------------------------
     def _complete(self, request: Iterator[None], bytes_max: int) -> None:

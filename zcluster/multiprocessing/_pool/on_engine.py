@@ -48,6 +48,12 @@ class EngineBackend(Engine):
             raise
         self.thread.start()
 
+    def prepare(self, function: Callable[..., Any]) -> Any:
+        return function
+
+    def attend(self, is_over: Callable[[], bool]) -> None:
+        pass
+
     def send(
         self, receiver: Receiver, index: int, function: Callable[..., Any], args: Any, keywords: Any, named: Any = None
     ) -> None:

@@ -124,6 +124,9 @@ class CallResult(Receiver, multiprocessing.pool.AsyncResult["Any"]):
         return self._is_ready
 
     def wait(self, timeout: float | None = None) -> None:
+        if (pool := self._pool) is not None:
+            is_brief = timeout is not None or self._has_callback  # only an outcome's arrival can end `attend`
+            pool._feeder.backend.attend(lambda: is_brief or bool(self._callbacks.jobs) or self._is_ready)
         if not self._is_ready:
             self._event.wait(timeout)
 
