@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from multiprocessing.process import BaseProcess
     from typing import Any
 
-    from zcluster.direct.engine import Call, Place
+    from zcluster.direct.engine import Call, Outcome, Place
     from zcluster.direct.worker import Setup
 
 WINDOW_MAX = 1024
@@ -154,15 +154,15 @@ class EngineExecutor(Engine):
         if not self._room.is_set():
             self._room.set()
 
-    def finish(self, call: Call, is_success: bool, value: Any) -> None:
-        self._results += 1
-        try:
-            (call[0].set_result if is_success else call[0].set_exception)(value)
-        except InvalidStateError:  # it was cancelled before the pool broke, or the program has set its result
-            pass
+    def finish(self, outcomes: list[Outcome]) -> None:
+        self._results += len(outcomes)
+        for call, is_success, value in outcomes:
+            try:
+                (call[0].set_result if is_success else call[0].set_exception)(value)
+            except InvalidStateError:  # it was cancelled before the pool broke, or the program has set its result
+                pass
 
-    def on_unloadable(self, call: Call, error: BaseException) -> None:
-        self.waiting.appendleft(call)  # to fail with the others
+    def on_unloadable(self, error: BaseException) -> BaseException:
         raise error
 
     def on_exit(self, place: Place, process: BaseProcess, code: int | None) -> None:
@@ -179,7 +179,7 @@ class EngineExecutor(Engine):
         for call in self.unfinished():
             broken = BrokenProcessPool(LOST)  # each its own, or they would share a traceback
             broken.__cause__ = _as_cause(cause, "'''") if cause else None
-            self.finish(call, False, broken)
+            self.finish([(call, False, broken)])
 
 
 class _WorkerEnded(Exception):

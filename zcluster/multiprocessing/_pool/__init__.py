@@ -153,7 +153,7 @@ class Pool(multiprocessing.pool.Pool):
             from zcluster.multiprocessing._pool.on_executor import ExecutorBackend
 
             _check_options(None, None, track_changes, import_script)
-            where = {"cluster": cluster, "track_changes": track_changes, "imports": imports}
+            where: dict[str, Any] = {"cluster": cluster, "track_changes": track_changes, "imports": imports}
             backend = ExecutorBackend(processes, self._ctx, new_process, *setup, self._feeder.wake, **where)
         self._feeder.backend = backend
         self._processes, self._pool = processes or backend.count, backend.processes
@@ -234,7 +234,7 @@ class Pool(multiprocessing.pool.Pool):
 
     def _imap(
         self, func: Callable[[S], T], items: Iterable[S], chunksize: int | None, limit: int | None, is_ordered: bool
-    ) -> Any:
+    ) -> IMapIterator[T]:
         self._check_running()
         if chunksize is not None and chunksize < 1:
             raise ValueError(f"Chunksize must be 1+, not {chunksize!r}")
@@ -243,7 +243,9 @@ class Pool(multiprocessing.pool.Pool):
         results, size = ResultIterator(self, is_ordered), chunksize or 1
         results.may_batch = chunksize is None and not self._maxtasksperchild
         self._feeder.imap(results, func, items, size, limit and max(1, limit // size))
-        return results if size == 1 else (result for chunk in results for result in chunk)  # as the standard pool does
+        if size == 1:
+            return results
+        return (result for chunk in results for result in chunk)  # type: ignore[return-value]  # as in the standard
 
     def close(self) -> None:
         """Accept no more calls. The workers are released when the last call has ended."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import queue
 import threading
+import time
 from functools import partial
 from itertools import batched
 
@@ -81,37 +82,56 @@ class Feeder:
         self.is_joined = self.is_stopped = False
         self._line = Line("zcluster-pool-input")
         self._bounded: set[threading.Thread] = set()
+        self._callers: list[None] = []  # an item for each thread that is submitting; `append` and `pop` are atomic
         self._waiting: dict[queue.SimpleQueue[None], Callable[[], bool]] = {}
 
     # -- requests -----------------------------------------------------------------------------------------------------
     def apply(self, result: CallResult, function: Callable[..., Any], args: Any, keywords: Any) -> None:
-        function = self.backend.prepare(function)
-        if not self._line.jobs and self.backend.has_room(FLIGHT_BYTES):
-            self.backend.send(result, 0, function, args, keywords)
-        else:
-            request = map(self.backend.send, [result], [0], [function], [args], [keywords])
-            self._line.add(partial(self._complete, request, FLIGHT_BYTES))
+        self._callers.append(None)
+        try:
+            function = self.backend.prepare(function)
+            if not self._line.jobs and self.backend.has_room(FLIGHT_BYTES):
+                self.backend.send(result, 0, function, args, keywords)
+            else:
+                request = map(self.backend.send, [result], [0], [function], [args], [keywords])
+                self._line.add(partial(self._complete, request, FLIGHT_BYTES))
+        finally:
+            self._callers.pop()
 
     def map(self, result: ChunkResults, function: Callable[..., Any], items: Iterable[Any], are_tuples: bool) -> None:
         function = self.backend.prepare(function)
+        if type(items) not in (list, tuple, range):
+            self._line.add(partial(self._complete, self._map(result, function, items, are_tuples), READ_AHEAD_BYTES))
+            return
         request = self._map(result, function, items, are_tuples)
-        is_lazy = type(items) not in (list, tuple, range)
-        while not is_lazy and not self._line.jobs and self.backend.has_room(FLIGHT_BYTES):
-            if next(request, True):
-                return
-        self._line.add(partial(self._complete, request, READ_AHEAD_BYTES if is_lazy else FLIGHT_BYTES))
+        result.may_batch, has_ended = True, False
+        self._callers.append(None)
+        try:
+            while not (has_ended or self._line.jobs) and self.backend.has_room(FLIGHT_BYTES):
+                has_ended = bool(next(request, True))
+        except BaseException:  # from a signal handler; as in the standard pool, the calls are still made
+            request = self._map(result, function, items, are_tuples)
+            raise
+        finally:
+            result.may_batch = False
+            if not has_ended:
+                self._line.add(partial(self._complete, request, FLIGHT_BYTES))
+            self._callers.pop()
+            self.backend.attend(lambda: True)
 
     def _map(
         self, result: ChunkResults, function: Callable[..., Any], items: Iterable[Any], are_tuples: bool
     ) -> Iterator[None]:
-        expected, count = result._number_left, 0
+        expected, count = result.length, 0
         chunks = _Input(items, result._chunksize)
         for count, chunk in enumerate(chunks, 1):
             if count > expected:
                 notify("the input of a map has more items than its len(), and the rest gets no calls. Pass a list")
                 return
-            self.backend.send_chunk(result, count - 1, function, chunk, are_tuples)
-            yield
+            if count > result.sent:
+                result.sent = count
+                self.backend.send_chunk(result, count - 1, function, chunk, are_tuples)
+                yield
         for index in range(count, expected):
             self._fail_in_turn(result, index, chunks.error or ValueError("the input has fewer items than its len()"))
             yield
@@ -183,16 +203,21 @@ class Feeder:
     # -- the end ------------------------------------------------------------------------------------------------------
     def close(self) -> None:
         """Close the backend after the last request."""
-        if self._line.jobs or self._bounded:
-            self._line.add(self._close_after_bounded)
+        if self._callers or self._line.jobs or self._bounded:
+            self._line.add(self._close_last)
         else:
             self.backend.close()
         self._line.end()
 
-    def _close_after_bounded(self) -> None:
+    def _close_last(self) -> None:
         for thread in self._bounded.copy():
             thread.join()
-        if not self.is_stopped:
+        if self.is_stopped:
+            return
+        if self._callers or len(self._line.jobs) > 1:  # another thread has submitted just before the `close`
+            time.sleep(0.001)
+            self._line.add(self._close_last)
+        else:
             self.backend.close()
 
     def stop(self) -> None:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from multiprocessing.process import BaseProcess
     from typing import Any
 
-    from zcluster.direct.engine import Call, Place
+    from zcluster.direct.engine import Call, Outcome, Place
     from zcluster.direct.worker import Setup
     from zcluster.multiprocessing._pool.results import Receiver
 
@@ -89,19 +89,27 @@ class EngineBackend(Engine):
         if self.thread is not threading.current_thread():
             self.thread.join()
 
-    def finish(self, call: Call, is_success: bool, value: Any) -> None:
-        if not self.is_stopped:
-            call[0].receive(call[1], ((is_success, value),))
+    def finish(self, outcomes: list[Outcome]) -> None:
+        run: list[tuple[bool, Any]] = []  # of consecutive calls of one receiver
+        receiver, first = None, 0
+        for call, is_success, value in outcomes:
+            if call[0] is not receiver or call[1] != first + len(run):
+                if receiver is not None and not self.is_stopped:
+                    receiver.receive(first, run)
+                receiver, first, run = call[0], call[1], []
+            run.append((is_success, value))
+        if receiver is not None and not self.is_stopped:
+            receiver.receive(first, run)
 
     def on_turn(self, outcomes: int, is_quiet: bool) -> None:
         self._on_room()
 
-    def on_unloadable(self, call: Call, error: BaseException) -> None:
+    def on_unloadable(self, error: BaseException) -> BaseException:
         from zcluster.errors import Unpicklable
 
         failure = Unpicklable(f"the call's result or exception cannot be unpickled: {error!r}")
         failure.__cause__ = error
-        self.finish(call, False, failure)
+        return failure
 
     def on_exit(self, place: Place, process: BaseProcess, code: int | None) -> None:
         ticket = place.cells[wire.TICKET]
@@ -114,7 +122,7 @@ class EngineBackend(Engine):
 
             how = describe_exit(code)
             if ticket in self.flying:
-                self.finish(self.land(ticket), False, WorkerDied(f"the worker {process.name} has ended ({how})"))
+                self.finish([(self.land(ticket), False, WorkerDied(f"the worker {process.name} has ended ({how})"))])
             elif (code or 0) >= 0 or self._killed_starts >= self.count + children.KILLED_STARTS_MAX:
                 text = f"a worker has ended ({how}) in the script's import or in the initializer"
                 raise InitializerFailed(f"{text}. If it has raised an error, that is above. {children.GUARD}")
