@@ -45,6 +45,8 @@ PROGRAMS = {
     "demo": ["-m", "zcluster", "demo"],
     "forked pool": [POOL, "fork"],
     "importing pool": [POOL, "forkserver"],
+    "forked port": [POOL, "fork", "port"],
+    "importing port": [POOL, "forkserver", "port"],
 }
 SIGNALS = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGKILL]
 
@@ -151,7 +153,7 @@ def test_at_any_moment(program: str, number: signal.Signals, place: Path) -> Non
     assert_swept_by_the_next(place)
 
 
-@pytest.mark.parametrize("program", POOLS)
+@pytest.mark.parametrize("program", [*POOLS, "forked port", "importing port"])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_a_signal_to_a_program_in_its_second_pool_leaves_nothing(program, number, place):
     with start(program) as process:

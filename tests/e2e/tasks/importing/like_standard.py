@@ -6,11 +6,17 @@ import functools
 import importlib
 import logging
 import logging.handlers
+import operator
 import os
+import queue
+import signal
 import socket
+import subprocess
 import sys
 import threading
 from pathlib import Path
+
+from tests.polling import until
 
 mp = importlib.import_module(sys.argv[1])
 rate = "set at the top"
@@ -108,19 +114,19 @@ def memory_maps():
         print(pool.apply(double, [mapped]), list(pool.imap(double, [mapped[:3], mapped])), int(mapped.sum()))
 
 
-def log_to(queue):
-    handlers = [logging.handlers.QueueHandler(queue)]
+def log_to(records):
+    handlers = [logging.handlers.QueueHandler(records)]
     logging.basicConfig(handlers=handlers, level=logging.INFO, format="%(message)s", force=True)
 
 
 def logging_through_a_queue():
-    queue = mp.Queue()
+    records = mp.Queue()
     logging.basicConfig(stream=sys.stdout, level=logging.ERROR)
-    pool = mp.Pool(2, log_to, [queue])
+    pool = mp.Pool(2, log_to, [records])
     pool.map(logging.info, "abc")
     pool.close()
     pool.join()
-    print(sorted(queue.get(timeout=60).getMessage() for _ in "abc"))
+    print(sorted(records.get(timeout=60).getMessage() for _ in "abc"))
 
 
 def begin_and_hang():
@@ -203,7 +209,139 @@ def own_children():
         print(is_child, is_replacement_child, pid == first.pid, [next_pid] == [one.pid for one in mp.active_children()])
 
 
+def note(number):
+    with open("calls", "a") as file:
+        print(number, file=file)
+    return number
+
+
+def noted():
+    return list(map(int, Path("calls").read_text().split())) if Path("calls").exists() else []
+
+
+def a_blocked_callback_holds_up_only_results():
+    """Further calls are sent and run, and workers are replaced."""
+    entered, may_return = threading.Event(), threading.Event()
+    with mp.Pool(1, maxtasksperchild=150) as pool:
+        first = pool.apply_async(int, callback=lambda _: (entered.set(), may_return.wait()))
+        try:
+            entered.wait(60)
+            later = [pool.apply_async(note, [number]) for number in range(100)]
+            mapped, lazy = pool.map_async(note, range(100, 200), 1), pool.imap(note, range(200, 300))
+            until(lambda: len(noted()) == 300)
+            print(first.ready(), noted())
+        finally:
+            may_return.set()
+        print(first.get(60), [result.get(60) for result in later], mapped.get(60), list(lazy))
+
+
+def a_blocked_input_holds_up_no_result():
+    """Each item after the quick ones comes only when the previous result has been read."""
+
+    def items():
+        yield from range(-3000, 0)
+        yield from iter(inbox.get, None)
+
+    with mp.Pool(2) as pool:
+        for imap in pool.imap, pool.imap_unordered:
+            inbox, earlier = queue.SimpleQueue(), pool.apply_async(abs, [-1])
+            results = imap(abs, items())
+            try:
+                print(earlier.get(60), sum(results.next(60) for _ in range(3000)))
+                print([inbox.put(-number) or results.next(60) for number in range(20)])
+            finally:
+                inbox.put(None)
+            print(list(results))
+
+
+def an_input_changes_what_it_has_yielded():
+    def items(size, count):
+        item = bytearray(size)
+        for number in range(count):
+            item[0] = number % 251
+            yield item
+
+    with mp.Pool(2) as pool:
+        for size, count in (1, 2000), (50_000, 50), (2_000_000, 10):
+            print(list(pool.imap(operator.itemgetter(0), items(size, count))))
+            print(sorted(pool.imap_unordered(operator.itemgetter(0), items(size, count))))
+
+
+def meet_if_negative(number):
+    if number < 0:
+        kept.wait(60)
+    return number
+
+
+def calls_wait_for_each_other_after_quick_calls():
+    numbers = [*range(3000), -1, -2, -3, *range(500), -4, -5, -6, -7, -8, -9]
+    with mp.Pool(3, keep, [mp.Barrier(3)]) as pool:
+        results = [pool.apply_async(meet_if_negative, [number]) for number in numbers]
+        print(sum(result.get() for result in results), sum(pool.map(meet_if_negative, numbers, 1)))
+        print(sum(pool.imap(meet_if_negative, numbers)), sum(pool.imap_unordered(meet_if_negative, numbers)))
+
+
+def one_worker_keeps_the_order_of_all_methods():
+    pool = mp.Pool(1)
+    for start in range(0, 3000, 300):
+        pool.imap(note, range(start, start + 100))
+        pool.apply_async(bytes, [100_000])
+        pool.map_async(note, range(start + 100, start + 200), 7)
+        for number in range(start + 200, start + 300):
+            pool.apply_async(note, [number])
+    pool.close()
+    pool.join()
+    print(noted())
+
+
+def hang_beside_a_child():
+    child = subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"])
+    try:
+        note(child.pid)
+        threading.Event().wait()
+    finally:
+        Path("cleaned up").touch()
+
+
+def terminate_ends_only_the_workers():
+    with mp.Pool(1) as pool:
+        print(pool.apply(os.getpgrp) == os.getpgrp(), pool.apply(os.getsid, [0]) == os.getsid(0))
+        pool.apply_async(hang_beside_a_child)
+        until(noted)
+        (worker,) = mp.active_children()
+    print(worker.exitcode, Path("cleaned up").exists())
+    os.kill(*noted(), signal.SIGKILL)  # fails unless the child has lived on
+
+
+def signal_handlers():
+    handlers = {number.name: signal.getsignal(number) for number in signal.Signals}
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [])
+    return {name: getattr(handler, "__name__", handler) for name, handler in handlers.items()}, blocked
+
+
+def signals_of_the_program_and_the_workers():
+    with mp.Pool(1) as pool:
+        print(pool.apply(signal_handlers), signal_handlers())
+
+
+def workers_outlive_the_thread_that_started_them():
+    thread = threading.Thread(target=lambda: keep(mp.Pool(1)))
+    thread.start()
+    thread.join()
+    (worker,) = mp.active_children()
+    with kept as pool:
+        print({pool.apply(os.getpid) for _ in range(50)} == {worker.pid})
+
+
 PROGRAMS = [
+    a_blocked_callback_holds_up_only_results,
+    a_blocked_input_holds_up_no_result,
+    an_input_changes_what_it_has_yielded,
+    calls_wait_for_each_other_after_quick_calls,
+    one_worker_keeps_the_order_of_all_methods,
+    terminate_ends_only_the_workers,
+    signals_of_the_program_and_the_workers,
+    workers_outlive_the_thread_that_started_them,
     own_children,
     state_at_the_creation,
     pickle_rules,

@@ -256,7 +256,73 @@ def a_signal_for_the_program_alone_stops_no_call():
         print(attempt(future.result), attempt(pool.submit(abs, -1).result))
 
 
+def meet_if_negative(number):
+    if number < 0:
+        with open("calls", "a") as file:
+            print(number, file=file)
+        kept.wait(60)
+    return number
+
+
+def calls_wait_for_each_other_after_quick_calls():
+    numbers = [*range(2000), -1, -2, -3, *range(500), -4, -5, -6, -7, -8, -9]
+    with futures.ProcessPoolExecutor(3, initializer=keep, initargs=[multiprocessing.Barrier(3)]) as pool:
+        print(sum(call.result() for call in [pool.submit(meet_if_negative, number) for number in numbers]))
+        print(sum(pool.map(meet_if_negative, numbers)))
+
+
+def cancelling_after_quick_calls_have_turned_slow():
+    """One call runs, and two more wait in the standard's queue. The others can be cancelled."""
+    may_end = multiprocessing.Event()
+    with futures.ProcessPoolExecutor(1, initializer=keep, initargs=[may_end]) as pool:
+        calls = [pool.submit(meet_if_negative, number) for number in range(2000, -300, -1)]
+        slow = calls[2001:]
+        try:
+            until(Path("calls").exists)
+            until(slow[10].cancel)
+            pool.shutdown(wait=False, cancel_futures=True)
+            until(lambda: all(call.cancelled() for call in slow[3:]))
+        finally:
+            may_end.set()
+    results = [call.result(60) for call in slow if not call.cancelled()]
+    print(sum(call.result() for call in calls[:2001]), results[0])
+    until(lambda: not multiprocessing.active_children())
+    print(list(map(int, Path("calls").read_text().split())) == results)
+
+
+def a_blocked_callback_holds_up_no_submit():
+    entered, may_return, may_end = threading.Event(), threading.Event(), multiprocessing.Event()
+    with futures.ProcessPoolExecutor(1, initializer=keep, initargs=[may_end]) as pool:
+        first = pool.submit(meet_if_negative, -1)
+        first.add_done_callback(lambda _: (entered.set(), may_return.wait()))
+        may_end.set()
+        try:
+            entered.wait(60)
+            later = [pool.submit(len, bytes(number * 100)) for number in range(500)]
+            print(first.result(60), later[-1].cancel())
+        finally:
+            may_return.set()
+        print(sum(call.result(60) for call in later[:-1]))
+
+
+def a_blocked_input_holds_up_no_call():
+    def items():
+        yield from range(2000)
+        yield -1
+        until(Path("calls").exists)
+        print(pool.submit(abs, -2).result(60))
+
+    may_end = multiprocessing.Event()
+    may_end.set()
+    with futures.ProcessPoolExecutor(1, initializer=keep, initargs=[may_end]) as pool:
+        print(sum(pool.map(meet_if_negative, items())))
+
+
 PROGRAMS = [
+    calls_wait_for_each_other_after_quick_calls,
+    cancelling_after_quick_calls_have_turned_slow,
+    a_blocked_callback_holds_up_no_submit,
+    a_blocked_input_holds_up_no_call,
     a_signal_for_the_program_alone_stops_no_call,
     ctrl_c_reaches_the_workers,
     state_at_the_first_submit,

@@ -1,17 +1,25 @@
 """Programs that assert the promises of both ports. Arguments: a start method, and a name."""
 
+import gc
 import importlib
+import itertools
+import multiprocessing
 import os
 import random
+import resource
+import signal
 import sys
+import tempfile
 import threading
 import traceback
 from collections import Counter
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
+import zcluster
 import zcluster.multiprocessing as mp
-from tests.polling import until
+from tests.polling import eventually, until
 from zcluster.futures import ProcessPoolExecutor
 from zcluster.futures.process import BrokenProcessPool
 
@@ -76,11 +84,16 @@ def a_refused_process_leaves_no_other():
             started.append(mp.Process(**arguments))
             return started[-1]
 
-    executor = ProcessPoolExecutor(3, Context())
-    for start in lambda: mp.pool.Pool(3, context=Context()), lambda: executor.submit(int), lambda: executor.submit(int):
+    with suppress(OSError):
+        mp.pool.Pool(3, context=Context())
+    assert len(started) == 3
+    assert mp.active_children() == []
+    with ProcessPoolExecutor(3, Context()) as executor:  # as in the standard, it keeps its workers until the shutdown
         with suppress(OSError):
-            start()
-    assert len(started) == 9
+            for _ in range(3):
+                executor.submit(until, Path("may end").exists)
+        Path("may end").touch()
+    assert len(started) == 6
     assert mp.active_children() == []
 
 
@@ -114,41 +127,6 @@ def count_runs(file):
     return Counter(map(int, Path(file).read_text().split()))
 
 
-def kill_a_process(rng, workers):
-    """Kill one of the workers, or a worker or the router of their private cluster."""
-    import psutil
-
-    own = [one for one in psutil.Process().children(recursive=True) if one.status() != psutil.STATUS_ZOMBIE]
-    with suppress(psutil.NoSuchProcess, IndexError):
-        of_cluster = [one for one in own if {"zcluster.tasks.worker", "zcluster.tasks.router"} & set(one.cmdline())]
-        rng.choice(rng.choice([workers, of_cluster])).kill()
-
-
-def no_call_runs_twice_under_kills():
-    rng = random.Random(os.environ.get("KILL_SEED", "0"))
-    for turn in range(3):
-        calls = []
-        with ProcessPoolExecutor(2) as executor, suppress(BrokenProcessPool):
-            calls += (executor.submit(note, f"executor {turn}", number) for number in range(3000))
-            calls[rng.randrange(1000)].result()
-            kill_a_process(rng, list(executor._processes.values()))
-        runs = count_runs(f"executor {turn}")
-        assert set(runs.values()) == {1}
-        for number, call in enumerate(calls):
-            assert type(call.exception(0)) is BrokenProcessPool or (call.result(), runs[number]) == (number, 1)
-    with mp.Pool(2) as pool:
-        results = []
-        for _ in range(3):
-            results += [pool.apply_async(note, ["pool", len(results) + offset]) for offset in range(2000)]
-            results[-rng.randrange(1000, 2000)].wait()
-            kill_a_process(rng, mp.active_children())
-        pool.close()
-        pool.join()
-    runs = count_runs("pool")
-    assert set(runs.values()) == {1}
-    assert all(result.get(0) == number and runs[number] for number, result in enumerate(results) if result.successful())
-
-
 def hang(name):
     try:
         Path(name).touch()
@@ -169,13 +147,201 @@ def the_executor_ends_its_workers():
         assert worker.exitcode == code
 
 
+def fork_and_die():
+    if not os.fork():
+        until(Path("may end").exists)
+        os._exit(0)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def a_death_is_noticed_while_the_workers_fork_lives_on():
+    try:
+        with mp.Pool(1) as pool:
+            errors = []
+            pool.apply_async(fork_and_die, error_callback=errors.append).wait(30)
+            assert list(map(type, errors)) == [zcluster.WorkerDied]
+            assert pool.map_async(abs, range(-500, 0), 1).get(30) == list(range(500, 0, -1))
+        with ProcessPoolExecutor(1) as executor:
+            assert type(executor.submit(fork_and_die).exception(30)) is BrokenProcessPool
+        assert mp.active_children() == []
+    finally:
+        Path("may end").touch()
+
+
+def note_and_die_at(fatal, number):
+    note("runs", number)
+    if number in fatal:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return number
+
+
+def a_death_costs_only_its_own_call():
+    fatal = {0, 700, 701, 1999}
+    with mp.Pool(2) as pool:
+        results = pool.imap(partial(note_and_die_at, fatal), range(2000))
+        for number in range(2000):
+            try:
+                assert results.next(30) == number not in fatal
+            except zcluster.WorkerDied:
+                assert number in fatal
+        until(lambda: len(mp.active_children()) == 2)
+    assert count_runs("runs") == Counter(range(2000))
+
+
+def buffersize_bounds_what_imap_reads_ahead():
+    def items(read):
+        for number in range(1000):
+            read.append(number)
+            yield number
+
+    with mp.Pool(2) as pool:
+        for imap, chunksize in itertools.product([pool.imap, pool.imap_unordered], [1, 4]):
+            read, found = [], []
+            results = imap(abs, items(read), chunksize, buffersize=8)
+            until(lambda read=read: len(read) >= 8)
+            assert pool.apply_async(abs, [-1]).get(30) == 1  # a full buffer holds up no other call
+            assert len(read) == 8
+            for result in results:
+                found.append(result)
+                assert len(read) <= len(found) + 8 + chunksize - 1
+            assert sorted(found) == list(range(1000))
+        unread = pool.imap(abs, range(1000), buffersize=2)
+        pool.close()
+        pool.join()
+        assert list(unread) == list(range(1000))
+
+
+def keep_barrier(given):
+    global barrier
+    barrier = given
+    note("numbers", zcluster.worker_number())
+
+
+def number_at_the_barrier(_):
+    barrier.wait(30)
+    return zcluster.worker_number()
+
+
+def a_replacement_keeps_its_worker_number():
+    with mp.Pool(3, keep_barrier, [mp.Barrier(3)], maxtasksperchild=1) as pool:
+        for _ in range(2):
+            assert sorted(pool.map(number_at_the_barrier, range(3), 1)) == [0, 1, 2]
+        pool.apply_async(os._exit, [1]).wait(30)
+        assert sorted(pool.map(number_at_the_barrier, range(3), 1)) == [0, 1, 2]
+    with ProcessPoolExecutor(2, initializer=keep_barrier, initargs=[mp.Barrier(2)]) as executor:
+        assert sorted(executor.map(number_at_the_barrier, range(2))) == [0, 1]
+    assert set(count_runs("numbers")) == {0, 1, 2}
+    assert zcluster.worker_number() is None
+
+
+def start_tracing():
+    from opentelemetry import trace
+    from opentelemetry.sdk.trace import TracerProvider
+
+    if not isinstance(trace.get_tracer_provider(), TracerProvider):
+        trace.set_tracer_provider(TracerProvider())
+    return trace.get_tracer("program")
+
+
+def describe_span(_):
+    from opentelemetry import trace
+
+    span = trace.get_current_span()
+    return (span.name, span.parent.span_id) if span.is_recording() else None
+
+
+def a_call_runs_in_a_child_of_its_submitters_span():
+    tracer = start_tracing()
+    with mp.Pool(1, start_tracing) as pool, ProcessPoolExecutor(1, initializer=start_tracing) as executor:
+
+        def spans():
+            found = [pool.apply(describe_span, [0]), executor.submit(describe_span, bytes(1 << 20)).result()]
+            for run_all in pool.map, pool.imap, pool.imap_unordered, executor.map:
+                found += run_all(describe_span, range(50))
+            return set(found)
+
+        assert spans() == {None}
+        for name in "first", "second":
+            with tracer.start_as_current_span(name) as span:
+                ((own_name, parent),) = spans()
+            assert (own_name.startswith("task "), own_name.endswith("describe_span")) == (True, True)
+            assert parent == span.get_span_context().span_id
+        assert spans() == {None}
+
+
+def large_values_travel_when_no_file_can_hold_them():
+    """The limit on the size of files also applies to those in memory."""
+    values = [random.randbytes(size) for size in (10, 40_000, 300_000, 5_000_000, 10)]
+
+    def limit_files(pids):
+        for pid in os.getpid(), *pids:
+            resource.prlimit(pid, resource.RLIMIT_FSIZE, (10_000, resource.RLIM_INFINITY))
+
+    with mp.Pool(2) as pool, ProcessPoolExecutor(2) as executor:
+        executor.submit(int).result()
+        limit_files(one.pid for one in mp.active_children())
+        for run_all in pool.map, pool.imap, executor.map:
+            assert list(run_all(bytearray, values * 3)) == values * 3
+
+
+def use_both_ports(look):
+    values = [bytes(size) for size in (1, 50_000, 2_000_000)]
+    with mp.Pool(2, maxtasksperchild=3) as pool:
+        assert pool.map(bytes, values) == list(pool.imap(bytes, values)) == values
+        pool.apply_async(os._exit, [1]).wait(30)
+        pool.apply_async(hang, ["pool"])
+        pool.map_async(bytes, values * 5, 1)
+        look()
+    with ProcessPoolExecutor(2) as executor:
+        assert list(executor.map(bytes, values)) == values
+        look()
+    with ProcessPoolExecutor(1) as executor, suppress(BrokenProcessPool):
+        executor.submit(os._exit, 1)
+        list(executor.map(bytes, values * 5))
+
+
+def a_port_starts_no_cluster_and_leaves_nothing():
+    import psutil
+
+    def look():
+        for child in psutil.Process().children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                assert not [word for word in child.cmdline() if word.startswith("zcluster.")]
+        assert [path for path in Path("temporary").rglob("*") if "pymp-" not in str(path)] == []
+        assert "zmq" not in sys.modules
+
+    def held():
+        gc.collect()
+        mapped = [line for line in Path("/proc/self/maps").read_text().splitlines() if "(deleted)" in line]
+        return psutil.Process().num_fds(), threading.active_count(), len(mapped), psutil.Process().children(True)
+
+    os.mkdir("temporary")
+    tempfile.tempdir = os.environ["TMPDIR"] = os.environ["ZCLUSTER_HOME"] = os.path.relpath("temporary")
+    with multiprocessing.Pool(1) as standard:  # starts the standard library's own servers
+        standard.apply(int)
+    del standard
+    before = held()
+    use_both_ports(look)
+    assert mp.active_children() == []
+    for attempt in eventually(10):
+        with attempt:
+            assert held() == before, (held(), before)
+    look()
+
+
 PROGRAMS = [
+    a_death_is_noticed_while_the_workers_fork_lives_on,
+    a_death_costs_only_its_own_call,
+    buffersize_bounds_what_imap_reads_ahead,
+    a_replacement_keeps_its_worker_number,
+    a_call_runs_in_a_child_of_its_submitters_span,
+    large_values_travel_when_no_file_can_hold_them,
+    a_port_starts_no_cluster_and_leaves_nothing,
     nothing_of_the_analysis_is_imported,
     a_lambdas_error_names_the_pools_that_send_it,
     the_first_workers_start_before_any_thread,
     a_refused_process_leaves_no_other,
     a_fork_can_import_what_another_thread_was_importing,
-    no_call_runs_twice_under_kills,
     the_executor_ends_its_workers,
 ]
 

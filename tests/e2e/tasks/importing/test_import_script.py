@@ -3,27 +3,14 @@
 from __future__ import annotations
 
 import os
-import re
 import signal
-import subprocess
 import sys
-from contextlib import suppress
-from pathlib import Path
 
-import psutil
 import pytest
 
-from tests.integration.tasks.scripts import ROOT
+from tests.e2e.tasks.importing.running import HERE, all_methods, is_running, methods, noted, programs_of, run, start
 from tests.polling import until
 from zcluster import LocalCluster
-
-HERE = Path(__file__).parent
-methods = pytest.mark.parametrize("method", ["spawn", "forkserver"])
-all_methods = pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
-
-
-def programs_of(file):
-    return re.findall(r"\w+", (HERE / file).read_text().partition("PROGRAMS = [")[2].partition("]")[0])
 
 
 @pytest.fixture(scope="module")
@@ -32,37 +19,16 @@ def cluster():
         yield f"{one.directory}/"
 
 
-def start(directory, *arguments):
-    directory.mkdir(exist_ok=True)
-    environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    with open(directory / "output", "w") as output, open(directory / "errors", "w") as errors:
-        streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": errors}
-        command = [sys.executable, *arguments]
-        return subprocess.Popen(command, cwd=directory, env=environment, start_new_session=True, **streams)
-
-
-def run(directory, *arguments, code=0):
-    """Run Python, and return its output and its errors."""
-    with start(directory, *arguments) as program:
-        try:
-            assert program.wait(60) == code, (directory / "errors").read_text()
-        finally:
-            program.kill()
-    return (directory / "output").read_text(), (directory / "errors").read_text()
-
-
-def noted(file):
-    return list(map(int, file.read_text().split())) if file.exists() else []
-
-
-def is_running(pid):
-    with suppress(psutil.NoSuchProcess):
-        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-    return False
-
-
 @pytest.mark.medium(
-    only=["state_at_the_creation-forkserver", "memory_maps-spawn", "replacements-forkserver", "own_children-fork"]
+    only=[
+        "state_at_the_creation-forkserver",
+        "memory_maps-spawn",
+        "replacements-forkserver",
+        "own_children-fork",
+        "a_blocked_callback_holds_up_only_results-fork",
+        "a_blocked_input_holds_up_no_result-fork",
+        "calls_wait_for_each_other_after_quick_calls-fork",
+    ]
 )
 @all_methods
 @pytest.mark.parametrize("name", programs_of("like_standard.py"))
@@ -82,6 +48,7 @@ def test_program_prints_what_it_prints_with_the_standard_module(tmp_path, name, 
         "an_idle_worker_dies-spawn",
         "ctrl_c_reaches_the_workers-fork",
         "what_breaks_the_pool-fork",
+        "cancelling_after_quick_calls_have_turned_slow-fork",
     ]
 )
 @all_methods
@@ -97,7 +64,18 @@ def test_program_prints_what_it_prints_with_concurrent_futures(tmp_path, name, m
         assert our_errors.count(text) == standard_errors.count(text), our_errors
 
 
-@pytest.mark.medium(only=["nothing_of_the_analysis_is_imported-fork", "no_call_runs_twice_under_kills-fork"])
+@pytest.mark.medium(
+    only=[
+        "nothing_of_the_analysis_is_imported-fork",
+        "a_death_is_noticed_while_the_workers_fork_lives_on-fork",
+        "a_death_costs_only_its_own_call-forkserver",
+        "buffersize_bounds_what_imap_reads_ahead-fork",
+        "a_replacement_keeps_its_worker_number-fork",
+        "a_call_runs_in_a_child_of_its_submitters_span-fork",
+        "large_values_travel_when_no_file_can_hold_them-fork",
+        "a_port_starts_no_cluster_and_leaves_nothing-fork",
+    ]
+)
 @all_methods
 @pytest.mark.parametrize("name", programs_of("port_promises.py"))
 def test_promise_of_the_ports(tmp_path, name, method):
@@ -166,7 +144,7 @@ def test_the_fork_servers_on_error_stays(tmp_path):
 
 @pytest.mark.parametrize("use", ["pool", "fork"])
 def test_forked_runners_and_their_children_end_with_a_killed_program(tmp_path, cluster, use):
-    test_runners_and_their_children_end_with_a_killed_program(tmp_path, cluster, True, "call hangs", use, "fork")
+    test_runners_and_their_children_end_with_a_killed_program(tmp_path, cluster, False, "call hangs", use, "fork")
 
 
 @pytest.mark.medium(only=["True-import hangs-fork-forkserver", "True-call hangs-pool-spawn"])

@@ -44,12 +44,18 @@ def main():
         with zcluster.Executor(CLUSTER or 2, context, *setup, import_script=True) as executor:
             executor.submit(call).result()
         return
-    with context.Pool(2, *setup, cluster=CLUSTER or None) as pool:
+    if CLUSTER:
+        pool = context.Pool(2, *setup, cluster=CLUSTER)
+    elif USE in ("port", "unread port"):
+        pool = context.Pool(2, *setup)
+    else:
+        pool = zcluster.Pool(2, *setup, context=context, import_script=True)
+    with pool:
         result = pool.apply_async(call)
         if USE == "fork" and not os.fork():
             note("fork")
             threading.Event().wait()
-        if USE == "unread":
+        if USE in ("unread", "unread port"):
             pool.close()
             pool.join()
         else:
