@@ -14,6 +14,7 @@ from concurrent.futures import Future, InvalidStateError
 from concurrent.futures._base import PENDING
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import suppress
+from functools import partial
 
 from zcluster.direct import wire
 from zcluster.direct.engine import Engine
@@ -62,7 +63,8 @@ class EngineExecutor(Engine):
             self._room.clear()
             self._room.wait(0.1)
         future: Future[Any] = Future()
-        call = self.pack(future, 0, function, args, keywords, wire.current_carrier())
+        carrier = wire.current_carrier()
+        call = self.pack(future, 0, function, args, keywords, carrier, _mapped_by(function) if carrier else None)
         with self._submitting:
             self._check_open()
             if self._unused:
@@ -184,6 +186,12 @@ class EngineExecutor(Engine):
 
 class _WorkerEnded(Exception):
     """Breaks the pool."""
+
+
+def _mapped_by(function: Any) -> object:
+    """Return the program's function, if this one runs a chunk of a `map`."""
+    is_chunk = type(function) is partial and getattr(function.func, "__module__", "") == "zcluster.futures.process"
+    return function.args[0] if is_chunk else None
 
 
 def _as_cause(text: str, quotes: str) -> BaseException:
