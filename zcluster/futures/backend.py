@@ -1,7 +1,7 @@
 """The futures of a `ProcessPoolExecutor`, which end as the standard ones do, and the backend that breaks the pool.
 
-    a child dies, a call is lost, or an outcome cannot be unpickled --> break_pool: submits are refused
-        --> a thread ends the children, and takes all calls back --> each fails with BrokenProcessPool
+    a call is lost, or an outcome cannot be unpickled --> break_pool: submits are refused
+        --> a thread takes all calls back, and stops the running ones --> each fails with BrokenProcessPool
 
 The calls are not failed at once, because the results of those that had finished may still be on their way.
 """
@@ -27,7 +27,6 @@ from zcluster.tasks.shipping import payload
 
 if TYPE_CHECKING:
     from zcluster.tasks.shipping.basic import BasicProgram
-    from zcluster.tasks.worker.spawner import Spawner
 
 T = TypeVar("T")
 
@@ -93,13 +92,11 @@ class PortedBackend(ClusterTaskBackend):
 
     future_class = PortedFuture
 
-    def __init__(self, spec: ClusterSpec, program: BasicProgram | None, spawner: Spawner | None) -> None:
+    def __init__(self, spec: ClusterSpec, program: BasicProgram | None) -> None:
         super().__init__(spec, program)
         self.broken: BrokenProcessPool | None = None
         self.refusal: str | Literal[False] = False
         self.has_ended_cleanly = False
-        self._spawner = spawner
-        self._first_death: Error | None = None
 
     @shielded
     def first_in_line(self) -> list[int]:
@@ -121,21 +118,9 @@ class PortedBackend(ClusterTaskBackend):
         link = self._live_link()
         if link is None or link.channel.postpones(self.cancel, running):
             return
-        if running and self._spawner is not None:
-            self._spawner.terminate()  # so that the exit of an interrupted child is no failure
         with link.channel.lock:
             calls = list(link.calls.values())[0 if running else len(self.first_in_line()) :]
         cancel_calls(link, calls, running)
-
-    def fail(self, error: Error) -> None:
-        """Break the pool, because a child has died.
-
-        The first submit takes so long that a child may fail meanwhile. Yet it must return a future, as in the standard
-        pool. So the pool then breaks only when that call is lost.
-        """
-        self._first_death = error
-        if self.link is not None and self.link.sender.definitions.program is not None:
-            self.break_pool(error)
 
     @shielded
     def break_pool(self, cause: BaseException | None) -> BrokenProcessPool:
@@ -144,7 +129,7 @@ class PortedBackend(ClusterTaskBackend):
         with self.link.channel.lock:
             if self.broken is None:
                 self.broken, self.refusal = BrokenProcessPool(_LOST), _REFUSED
-                self.broken.__cause__ = self._first_death or cause
+                self.broken.__cause__ = cause
                 self.link.session.refused = cast("Error", BrokenProcessPool(_REFUSED))
                 start_thread(threading.Thread(target=self._end_calls, name="zcluster-executor", daemon=True))
             return self.broken
@@ -153,12 +138,10 @@ class PortedBackend(ClusterTaskBackend):
         link = self._live_link()
         if link is None or self.broken is None:
             return
-        if self._spawner is not None:
-            self._spawner.fail("the pool is broken")
         with link.channel.lock:
             calls = list(link.calls.values())
         with suppress(Closed):
-            for call in link.cancel(calls, LAST_RESULTS_S, running=self._spawner is None):
+            for call in link.cancel(calls, LAST_RESULTS_S, running=True):
                 with link.channel.lock:
                     call.settle_cancelled()
             link.channel.wait(link.is_idle, LAST_RESULTS_S)

@@ -21,7 +21,7 @@ def leave(pool): pass
 def fail(pool): raise KeyError
 def interrupt(pool): raise KeyboardInterrupt
 def join(pool): pool.close(); pool.join(); print("joined")
-def close(pool): pool.close(); pool._workers._has_ended.wait()
+def close(pool): pool.close(); pool._feeder.backend._has_ended.wait()
 
 try:
     with OPEN as pool:

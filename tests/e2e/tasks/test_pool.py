@@ -235,7 +235,7 @@ def test_pools_in_a_row_share_a_cluster_until_the_process_changes(run):
         state = 2
         second = look()
         assert second[0] == first[0] and second[1] != first[1] and second[2] == 2
-        zcluster.multiprocessing._pool.workers.LEAVING_S = 60
+        zcluster.multiprocessing._pool.on_executor.LEAVING_S = 60
         Pool(1).close()
         assert look()[0] == first[0]
         child = multiprocessing.get_context("fork").Process(target=lambda: sys.exit(look()[0] == first[0]))

@@ -6,7 +6,8 @@
     line          such a thread
     backend       what runs the tasks, which is one of the next two
     on_engine     a port's: the direct engine
-    on_executor   all others: an `Executor`
+    on_executor   all others: the cluster of an `Executor`
+    sending       the tasks and outcomes on such a cluster
     private       the private clusters, which consecutive pools reuse
 
 A port must start as quickly as the standard pool, so `on_executor` is imported only if it is needed.
@@ -75,7 +76,10 @@ class Pool(multiprocessing.pool.Pool):
     * NumPy arrays and `SharedMemory` are passed in the same way as with `Executor`. So a `numpy.memmap` argument
       arrives read-only; pass `numpy.array(values)` for a copy. A global or an initializer's argument shares its file.
     * Without `chunksize`, `imap` sends consecutive quick calls to one worker as a batch. So a call must not wait for
-      another call of that `imap`, and the input is read further ahead. `chunksize=1` turns the batching off.
+      another call of that `imap`, and the input is read further ahead. A result may wait for a slow call that follows
+      it in its batch, and a process that dies loses its whole batch. `chunksize=1` turns the batching off.
+    * A call in a tight loop of `apply_async` may wait up to 4 ms for the next calls, or until the program waits for a
+      result.
 
     Processes:
 
@@ -116,6 +120,7 @@ class Pool(multiprocessing.pool.Pool):
     """
 
     _state = "INIT"
+    _is_exiting = staticmethod(sys.is_finalizing)  # a finalizer may end a pool after this module's globals are gone
     _is_port = False
 
     def __init__(
@@ -135,7 +140,7 @@ class Pool(multiprocessing.pool.Pool):
             processes = os.process_cpu_count() or 1
         _check_arguments(processes, initializer, maxtasksperchild)
         self._cache: dict[int, object] = {}  # each result object stays here until it is ready
-        self._initializer, self._initargs, self._maxtasksperchild = initializer, initargs, maxtasksperchild
+        self._maxtasksperchild = maxtasksperchild
         self._callbacks, self._feeder, self._owner = Callbacks("zcluster-pool-results"), Feeder(), os.getpid()
         new_process = partial(_new_process, weakref.proxy(self), self._ctx)
         setup = initializer, tuple(initargs) if initializer else (), maxtasksperchild and int(maxtasksperchild)
@@ -144,6 +149,7 @@ class Pool(multiprocessing.pool.Pool):
         if self._is_port and imports and (cluster, track_changes, import_script) == (None, False, True):
             from zcluster.multiprocessing._pool.on_engine import EngineBackend
 
+            self._initializer, self._initargs = initializer, initargs
             backend = EngineBackend(index(processes or 0), new_process, setup, self._feeder.wake)
         else:
             from zcluster import _keep_release
@@ -251,13 +257,13 @@ class Pool(multiprocessing.pool.Pool):
         """Accept no more calls. The workers are released when the last call has ended."""
         if self._state == "RUN":
             self._state = "CLOSE"
-            if self._owner == os.getpid():
+            if not self._is_exiting() and self._owner == os.getpid():
                 self._feeder.close()
 
     def terminate(self) -> None:
         """Stop this pool's calls, and wait for a running callback. Unfinished results never become ready."""
         self._state = "TERMINATE"
-        if self._finalizer.still_active() and self._owner == os.getpid():
+        if not self._is_exiting() and self._finalizer.still_active() and self._owner == os.getpid():
             self._finalizer.cancel()
             _terminate(self._feeder, self._callbacks)
 
@@ -270,9 +276,11 @@ class Pool(multiprocessing.pool.Pool):
         """
         if self._state == "RUN":
             raise ValueError("Pool is still running")
+        if self._is_exiting():
+            return
         if self._callbacks.thread is threading.current_thread():
             raise RuntimeError("a callback cannot join its own pool")
-        if self._owner == os.getpid() and not sys.is_finalizing():
+        if self._owner == os.getpid():
             self._feeder.join()
             self._feeder.backend.join()
             self._callbacks.join()

@@ -13,6 +13,7 @@ import threading
 from typing import Final
 
 from zcluster.admin.for_tasks import TaskCluster
+from zcluster.base.text.notices import notify
 from zcluster.config import NODES_MAX, WORKERS_MAX
 from zcluster.host import platform
 
@@ -33,10 +34,14 @@ class PrivateCluster(TaskCluster):
 
     def __init__(self, workers: int, needs_zygote: bool) -> None:
         self.started_with = _conditions(workers)
+        self._owner = os.getpid()
         super().__init__(*layout(workers), needs_zygote=needs_zygote)
 
-    def close_if_unused(self) -> None:
-        """Close the cluster after IDLE_S, unless a pool takes it. It is also closed at exit."""
+    def leave(self, is_reusable: bool) -> None:
+        """Close the cluster: now, or if it is reusable after IDLE_S, unless a pool takes it. Exit closes it too."""
+        if not is_reusable or self._owner != os.getpid():
+            self.close()
+            return
 
         def expire() -> None:
             if _idle.pop(timer, None) is not None:
@@ -59,6 +64,9 @@ os.register_at_fork(after_in_child=_idle.clear)
 
 def take_cluster(workers: int, needs_zygote: bool) -> PrivateCluster:
     """Return an idle cluster that was started under the current conditions, or else start a new cluster."""
+    nodes, each = layout(workers)
+    if nodes * each < workers:
+        notify(f"the pool has {nodes * each} workers instead of {workers}: {nodes} equal nodes of {each}")
     for timer, cluster in _idle.copy().items():
         fits = cluster.started_with == _conditions(workers) and cluster.spec.path.exists()
         if fits and _idle.pop(timer, None) is not None:

@@ -48,7 +48,7 @@ class Receiver:
     """Takes the outcomes of one request.
 
     Attributes:
-        may_batch: its calls may be sent together.
+        may_batch: its calls may be sent together. For a map, `Backend.attend` follows them at once.
         carrier: of the span in which the request was made.
     """
 
@@ -135,13 +135,18 @@ class ChunkResults(CallResult, multiprocessing.pool.MapResult["Any"]):
     """The result of `map_async`. It is ready when all chunks have ended, and raises the first failure to arrive.
 
     Programs read `_number_left` and `_chunksize` for their progress bars.
+
+    Attributes:
+        length: the number of chunks.
+        sent: so many of them may have been sent.
     """
 
     def __init__(self, pool: Pool, length: int, chunksize: int, callback: Callback, error_callback: Callback) -> None:
         super().__init__(pool, callback, error_callback)
         self._value = [None] * length
         self._chunksize = chunksize
-        self._number_left = -(-length // chunksize) if chunksize > 0 else 0
+        self.sent = 0
+        self.length = self._number_left = -(-length // chunksize) if chunksize > 0 else 0
         self._accepting = threading.RLock()
         if not self._number_left:  # the standard pool also calls no callback for an empty map
             self._become_ready()

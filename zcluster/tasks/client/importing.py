@@ -1,4 +1,4 @@
-"""Start the runner processes for a port, or for a `Pool` or an `Executor` that has `import_script=True`."""
+"""Start the runner processes for a pool that has `import_script=True`, or for a port with `cluster`."""
 
 from __future__ import annotations
 

@@ -47,13 +47,11 @@ class OutputQueue:
 
     Attributes:
         active: output is being shown.
-        on_active: called with the lock, before a waiting thread is asked to show output.
         shown_at: when a task's output was last shown, or last waited for its reader.
     """
 
     def __init__(self, link: OutputOwner) -> None:
         self.active = False
-        self.on_active: Callable[[], None] = lambda: None
         self.shown_at: Nanoseconds = 0
         self._link = link
         self._unshown: deque[p.Output | int] = deque()  # a number is the position behind the output before it
@@ -71,7 +69,6 @@ class OutputQueue:
         self._unshown.append(printed.end)
         if not self.active:
             self.active = True
-            self.on_active()
             self._resume()
 
     def must_hold(self, update: p.Update) -> bool:

@@ -8,30 +8,23 @@ from __future__ import annotations
 import pickle
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from zcluster.base import tracing
 from zcluster.tasks.cuts import Cursor
-from zcluster.tasks.forks import exit_fork
-from zcluster.tasks.protocol import KEYWORDS, RETURNED, TRACED, UNCOUNTED, Buffers, Context, Definition, Options
+from zcluster.tasks.protocol import TRACED, UNCOUNTED, Buffers, Context, Definition, Options
 from zcluster.tasks.shared_files import RunnerFiles
-from zcluster.tasks.shipping import calls, payload, traced
+from zcluster.tasks.shipping import calls
 from zcluster.tasks.shipping.definitions import Kind, UnpackedDefinition
 from zcluster.tasks.shipping.pickling.standard import StandardPickler
-from zcluster.transport import liveness
 
 _dump_result: Final = StandardPickler("result")
 
 
 class ImportedNamespace:
-    """Takes the place of `Namespace`, with the same attributes. The runner exits after `tasks_max` tasks.
+    """Takes the place of `Namespace`, with the same attributes. The runner exits after `tasks_max` tasks."""
 
-    Args:
-        can_break: follow the rules of `ProcessPoolExecutor`; see `_run_or_break`.
-    """
-
-    def __init__(self, tasks_max: int | None, can_break: bool = False) -> None:
-        self._can_break = can_break
+    def __init__(self, tasks_max: int | None) -> None:
         self.finished = False
         self.on_prepare: Callable[[], None] = lambda: None
         self.on_ready: Callable[[], None] = lambda: None
@@ -61,11 +54,7 @@ class ImportedNamespace:
         files: RunnerFiles | None = None,
         cursor: Cursor | None = None,
     ) -> calls.Outcome:
-        """Run one task. As in the standard pools, each task looks its function up again.
-
-        Raises:
-            BaseException: With `can_break`, the call cannot be unpickled. The error ends the runner.
-        """
+        """Run one task. As in the standard pools, each task looks its function up again."""
         if self._tasks_left is not None and not flags & UNCOUNTED:
             self._tasks_left -= 1
             self.finished = self.finished or self._tasks_left <= 0
@@ -75,8 +64,6 @@ class ImportedNamespace:
             self.on_prepare()
             tracing.use_environment()
             self.on_ready()
-        if self._can_break:  # such a call has no timeout to suspend
-            return _run_or_break(load(), data, buffers, flags, files)
         self.on_prepare()  # loading may import a module
         try:
             function = load()
@@ -86,36 +73,3 @@ class ImportedNamespace:
         reload = load if definition.kind == Kind.FRESH else None
         failures = self.chunk_failures
         return calls.run_call(function, data, buffers, flags, _dump_result, files, failures, reload, cursor, options)
-
-
-def _run_or_break(
-    function: Callable[..., Any], data: bytes, buffers: Buffers, flags: int, files: RunnerFiles | None
-) -> calls.Outcome:
-    """Like `calls.run_call`, by the rules of `ProcessPoolExecutor`.
-
-    An error in unpickling the arguments is raised, and a coroutine is not run. If the result or the exception cannot be
-    pickled, the outcome is the pickler's own error.
-    """
-    if flags & TRACED and buffers and (spans := tracing.active()) is not None:
-        with spans.run_task(function, bytes(buffers[-1])) as span:
-            outcome = _run_or_break(function, data, buffers, flags & ~TRACED, files)
-            if outcome.status != RETURNED:
-                traced.note_failure(span, outcome.data)
-        return outcome
-    arguments = calls._load_arguments(data, buffers, files)
-    forks = liveness.forks
-    try:
-        value = function(*arguments[0], **arguments[1]) if flags & KEYWORDS else function(*arguments)
-        if liveness.forks != forks:
-            exit_fork()
-        del arguments  # their memory may be needed for the result
-        data, views = payload.dump_parts(value, _dump_result)
-        return calls.Outcome(RETURNED, data, None) if views is None else calls._large_outcome(data, views, flags, files)
-    except BaseException as error:
-        if liveness.forks != forks:
-            exit_fork(error)
-        try:
-            _dump_result(error)
-        except BaseException as refusal:
-            return calls.failed_call(refusal, _dump_result)
-        return calls.failed_call(error, _dump_result)

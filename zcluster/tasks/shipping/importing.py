@@ -1,4 +1,4 @@
-"""A program whose runners have its script, for the ports and `import_script=True`. The runner's side is `imported`.
+"""A program whose runners have its script, for `import_script=True`. The runner's side is `imported`.
 
 Nothing of the program is analysed or sent. `multiprocessing` starts the runners (`tasks.worker.spawner`), and a call
 names its functions and classes.
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from zcluster.client.shield import run_users_code, shielded
 from zcluster.errors import NotSupported, Unpicklable
+from zcluster.host.guest.children import name_the_remedy
 from zcluster.tasks.protocol import DEFAULT, FORKED, OUTPUT_LINES, Buffers, Context, Definition, Options
 from zcluster.tasks.shipping import payload
 from zcluster.tasks.shipping.basic import (
@@ -37,16 +38,6 @@ if TYPE_CHECKING:
 
 _dump_argument: Final = StandardPickler("argument")
 _NO_SCATTER: Final = "scatter does not work with import_script=True. Pass the value to an initializer instead"
-_BY_NAME_ONLY: Final = (
-    "This pool pickles functions and classes by name, as the standard pools do. To send lambdas and local functions, "
-    "use zcluster.Pool or zcluster.Executor, without import_script"
-)
-
-
-def _name_the_remedy(error: BaseException | None) -> None:
-    """Add a note to pickle's error for a lambda or a local definition. Its type and text stay the standard ones."""
-    if error is not None and ("<lambda>" in str(error) or "<locals>" in str(error)):
-        error.add_note(_BY_NAME_ONLY)
 
 
 def _has_own_name(function: Any) -> bool:
@@ -96,7 +87,7 @@ class ImportingProgram(BasicProgram):
             else:
                 data = run_users_code(_dump_argument, function)
         except Exception as error:
-            _name_the_remedy(error)
+            name_the_remedy(error)
             name = getattr(function, "__qualname__", type(function).__qualname__)
             raise Unpicklable(f"the function {name} cannot be pickled: {error}") from error
         definition = self._functions.get(data) or self._define(function, data)
@@ -136,7 +127,7 @@ class ImportingProgram(BasicProgram):
         try:
             data, views = run_users_code(self._dump_arguments, prepared, payload.set_apart(args), kwargs)
         except Unpicklable as error:
-            _name_the_remedy(error.__cause__)
+            name_the_remedy(error.__cause__)
             raise
         finally:
             current.futures = outer

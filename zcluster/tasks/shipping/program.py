@@ -185,6 +185,7 @@ class Program(BasicProgram):
     _current: Program | None = None
     _variables_class = Variables
     needs_no_template = False
+    tracks_changes = True
     """Workers ask its fork server for runners directly."""
     output_mode = OUTPUT_LINES
     """The `output` option for the jobs and replicas of a deployed program."""

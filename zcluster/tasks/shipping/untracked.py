@@ -41,6 +41,7 @@ class _KeptEnvironment(Environment):
 class UntrackedProgram(Program):
     """Call `keep_state` when the pool is created, after any `ForkServer`. Otherwise the first submit does it."""
 
+    tracks_changes = False
     _variables: UntrackedVariables
     _variables_class = UntrackedVariables
 

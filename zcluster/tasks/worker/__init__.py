@@ -12,8 +12,8 @@ decode functions and arguments (`shipping` does, inside the runner).
 A worker cannot run user code itself, because that code may fork, and ZeroMQ's threads do not survive a fork. So user
 code runs in a runner, at the price of one more hop. A runner can fork, and it can be killed without harming other
 programs. Runners are forked from a process that has no threads that they would need (`fork_safety`). In fork mode, that
-process is the fork server, a copy of the program; if the fork server dies, the executor's tasks fail. In a port,
-and with `import_script=True`, the standard library starts the runners as children of the program.
+process is the fork server, a copy of the program; if the fork server dies, the executor's tasks fail. With
+`import_script=True`, the standard library starts the runners as children of the program.
 
 Read in this order:
 
@@ -36,8 +36,7 @@ Read in this order:
                        spares            children of the fork server that prepare before a runner is requested
                        fork_safety       whether an import has started threads that a forked child would lack
                        runner_start      turning a forked child into a runner: directly, or by an exec in portable mode
-                       group_signals     in the program: notices Ctrl-C, for the workers of `zcluster.futures`
-                       spawner           in the program: starts `multiprocessing` processes, for the ports
+                       spawner           in the program: starts `multiprocessing` processes, for `import_script=True`
                        spawned           the code that runs in such a process, from its start to its exit
 
 Invariants:

@@ -3,9 +3,9 @@
     before_script --> the standard library imports the script --> load_initializer --> main: initialize, wait for the
     after_fork ----------------------------------------------------------------------^       worker's request, run tasks
 
-The runner writes a report to a pipe that the program reads: either READY, or the error that made its start fail.
-LEAVING follows READY if the runner exits in order. When the pipe's reading end is closed, the runner's process group is
-killed. So no runner outlives its program, even while it imports the script.
+The runner writes a report to a pipe that the program reads: either READY, or the error that made its start fail. When
+the pipe's reading end is closed, the runner's process group is killed. So no runner outlives its program, even while it
+imports the script.
 """
 
 from __future__ import annotations
@@ -15,14 +15,13 @@ import signal
 import sys
 import traceback
 from collections.abc import Callable
-from contextlib import suppress
 from multiprocessing.reduction import ForkingPickler
 from types import TracebackType
 from typing import Any, Final, NamedTuple, NoReturn
 
 from zcluster.base import default_cluster, tracing
 from zcluster.host import platform
-from zcluster.host.guest import modules
+from zcluster.host.guest import children, modules
 from zcluster.host.platform import peers
 from zcluster.tasks.forks import exit_fork
 from zcluster.tasks.shipping.imported import ImportedNamespace
@@ -30,7 +29,6 @@ from zcluster.tasks.worker import runner, startup, zygote
 from zcluster.transport import liveness
 
 READY: Final = b"\0"
-LEAVING: Final = b"\1"
 REPORT_BYTES_MAX: Final = 16_000
 """A report of this size fits into any pipe. It must fit, because the program reads it only after the runner's exit."""
 
@@ -44,7 +42,6 @@ class Post(NamedTuple):
     environment: dict[str, str]  # variables that name the cluster
     tasks_max: int | None
     program: tuple[int, int, str]  # see `startup.program`
-    can_break: bool  # the runner serves a `ProcessPoolExecutor`
 
 
 class _Report:
@@ -77,10 +74,6 @@ class _Report:
             sys.excepthook = self._previous_hook
         os.write(self._pipe, READY)
 
-    def leave(self) -> None:
-        with suppress(OSError):  # a task has closed the descriptor
-            os.write(self._pipe, LEAVING)
-
 
 _report: _Report
 
@@ -99,22 +92,10 @@ def before_script(pipe: int) -> None:
 def after_fork(pipe: int, requests: int, initializer: Initializer, post: Post) -> None:
     """Do `main` in a fork of the program, for which nothing is unpickled. This is the `target` of such a `Process`."""
     os.setsid()
-    _stop_other_greenlets()
+    children.stop_other_greenlets()
     modules.forget_unfinished()
     before_script(pipe)
     main(requests, initializer, post)
-
-
-def _stop_other_greenlets() -> None:
-    """Under gevent, give this fork an event loop of its own. Unlike threads, the program's greenlets would go on."""
-    hubs = sys.modules.get("gevent.hub")
-    if hubs is None or "gevent.monkey" not in sys.modules:
-        return
-    hub, current = hubs.get_hub(), hubs.getcurrent()
-    if current is not hub.parent:  # a hub that ends switches to its parent, which would be the main greenlet
-        current.parent, hub.parent = hub.parent, current
-    hub.destroy(destroy_loop=True)
-    hubs.get_hub()
 
 
 def load_initializer(file: int) -> Initializer:
@@ -136,8 +117,7 @@ def main(requests: int, initializer: Initializer, post: Post) -> None:
     runner.inside = True
     with peers.message_socket(requests) as connection:
         connection.set_inheritable(False)
-        if not _initialize(*initializer, post.can_break):
-            return
+        _initialize(*initializer)
         _report.succeed()
         received = zygote.receive_request(connection)
     if received is None:  # the pool has ended without a task for this worker
@@ -148,7 +128,7 @@ def main(requests: int, initializer: Initializer, post: Post) -> None:
     startup.output_pipes = []
     platform.raise_oom_score(request.oom_score_adj)
     runner.enter(peers.message_socket(files.connection), files.record)
-    namespace = ImportedNamespace(post.tasks_max, post.can_break)
+    namespace = ImportedNamespace(post.tasks_max)
     loop = runner.open_loop(namespace, files.cache, files.progress, request.environment, request.socket_directory)
     try:
         is_orderly = runner.serve(loop, files.progress, keep=True)
@@ -159,27 +139,20 @@ def main(requests: int, initializer: Initializer, post: Post) -> None:
         runner.flush_output()
         signal.raise_signal(signal.SIGTERM)  # exit as after `Process.terminate`, so that exit handlers do not run
         os._exit(0)
-    _report.leave()
 
 
-def _initialize(function: Callable[..., object] | None, args: tuple[Any, ...], can_break: bool) -> bool:
-    """Call the initializer. After its error, exit; or with `can_break`, log the error and return False."""
+def _initialize(function: Callable[..., object] | None, args: tuple[Any, ...]) -> None:
+    """Call the initializer. After its error, exit."""
     if function is None:
-        return True
+        return
     forks = liveness.forks
     try:
         function(*args)
     except BaseException as error:
         if liveness.forks != forks:
             exit_fork(error)
-        if can_break:
-            import logging
-
-            logging.getLogger("concurrent.futures").critical("Exception in initializer:", exc_info=True)
-            return False
         _report.failure = f"the initializer raised {type(error).__name__}"
         _report.fail(error)
     if liveness.forks != forks:
         exit_fork()
     runner.flush_output()
-    return True

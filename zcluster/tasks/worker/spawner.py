@@ -1,4 +1,4 @@
-"""Start a program's runners as `multiprocessing` processes, for the ports and `import_script=True`; see `spawned`.
+"""Start a program's runners as `multiprocessing` processes, for `import_script=True`; see `spawned`.
 
     program: Spawner --Process.start--> a child for each worker: a fork, or a process that imports the script
     worker --request--> Spawner --the same request and descriptors--> that child, which becomes the worker's runner
@@ -11,10 +11,10 @@ waits until the old child has exited.
 
 If a child exits before it is ready, a replacement would exit too. The spawner then fails permanently, and kills the
 other children. A child that dies from a signal may merely have been killed from outside, so the spawner tolerates a few
-such deaths in a row. A spawner that `can_break` tolerates no death at all, like `ProcessPoolExecutor`.
+such deaths in a row.
 
-With "fork", the thread that calls `start` forks the first children. As in the standard pool, a replacement is forked by
-another thread, from the program as it is then. Every fork of the program closes its copies of the spawners' files.
+Only a port with `cluster` uses "fork". The thread that calls `start` then forks the first children. As in the standard
+pool, another thread forks a replacement from the program as it is then. Every fork closes the spawners' files.
 
 One thread serves the requests and starts the replacements. From `serve` until `close`, only that thread changes
 `_children`.
@@ -32,7 +32,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from importlib import import_module
-from multiprocessing import reduction
+from multiprocessing import forkserver, reduction
 from operator import getitem, methodcaller
 from signal import SIGKILL
 from typing import Any, Final
@@ -42,24 +42,20 @@ from zcluster.base.text.notices import notify
 from zcluster.client.shield import start_thread
 from zcluster.config import ClusterSpec
 from zcluster.host import platform
+from zcluster.host.guest.children import FORK_SERVER_FAILED, KILLED_STARTS_MAX
 from zcluster.host.platform import peers
 from zcluster.host.platform.clock import monotonic
 from zcluster.tasks import interrupt
 from zcluster.tasks.running import worker_of
 from zcluster.tasks.shipping.importing import ImportingProgram
 from zcluster.tasks.shipping.pickling.plain import Evaluated
-from zcluster.tasks.worker import runner, runner_start, spawned, startup, zygote
-from zcluster.tasks.worker.group_signals import SignalWitness
+from zcluster.tasks.worker import runner, runner_start, spawned, zygote
 from zcluster.tasks.worker.runner_process import describe_exit
 from zcluster.transport import liveness
 from zcluster.transport.marks import own_id
 
-KILLED_STARTS_MAX: Final = 3
-"""The spawner fails after N consecutive children were killed before they were ready, where N is the number of workers
-plus this constant."""
 _UNKNOWN_CODE: Final = 255
 """The exit code that `multiprocessing` reports for a fork server's child if another thread has read the real code."""
-_GUARD: Final = "If the script creates the pool at its top level, move that code under `if __name__ == '__main__':`"
 
 
 class _Inherited:
@@ -192,13 +188,20 @@ def _close_inherited() -> None:
 liveness.after_fork(_close_inherited)
 
 
+def _preload_in_fork_server() -> None:
+    """Add `spawned` to the end of the standard fork server's preloads. This has no effect on a running server."""
+    server = vars(forkserver)["_forkserver"]
+    if spawned.__name__ not in server._preload_modules:
+        # `set_forkserver_preload` would also reset the program's `on_error`.
+        server._preload_modules = [*server._preload_modules, spawned.__name__]
+
+
 class Spawner(zygote.Forker):
     """The child processes of one pool. Only the process that created the spawner can end them.
 
     Args:
         method: the start method.
         new_process: returns a `Process` of the program's context, given `target` and `args`.
-        can_break: follow `ProcessPoolExecutor`. Any child's death is a failure, and the others then get SIGTERM.
 
     Attributes:
         program: pickles the calls. Its definition tells the workers to ask this spawner for runners.
@@ -206,13 +209,7 @@ class Spawner(zygote.Forker):
     """
 
     def __init__(
-        self,
-        method: str,
-        new_process: Callable[..., Any],
-        initializer: spawned.Initializer,
-        tasks_max: int | None,
-        *,
-        can_break: bool = False,
+        self, method: str, new_process: Callable[..., Any], initializer: spawned.Initializer, tasks_max: int | None
     ) -> None:
         super().__init__(inherits=True)
         self.forks = method == "fork"
@@ -222,7 +219,6 @@ class Spawner(zygote.Forker):
         self._has_fork_server = method == "forkserver"
         self._new_child = partial(_Child, new_process, self.forks)
         self._initializer = initializer
-        self._can_break = can_break
         self._listener: socket.socket | None = None
         self._tasks_max = tasks_max
         self._environment: dict[str, str] = {}
@@ -232,7 +228,6 @@ class Spawner(zygote.Forker):
         self._killed_starts = 0
         self._failure: errors.Error | None = None
         self._on_failure: Callable[[errors.Error], None] = lambda _: None
-        self._witnessing = ExitStack()
         self._opened = ExitStack()
         self._opened.callback(self._end_all)
         self._closing = threading.RLock()
@@ -273,9 +268,6 @@ class Spawner(zygote.Forker):
         self._opened.callback(stop.close)
         self._reactor.watch(listener.fileno(), partial(self._accept, listener))
         self._reactor.watch(stop.fd, stop.clear)
-        if self._can_break:
-            self._opened.callback(self._witnessing.close)
-            self._start_witness()
         thread = threading.Thread(target=self._serve, name="zcluster-spawner", daemon=True)
         start_thread(thread)
         self._opened.callback(thread.join)
@@ -311,7 +303,7 @@ class Spawner(zygote.Forker):
             self._initializer = None, ()  # reference cycles would keep its locks and queues until a collection
             failure, self._failure = self._failure, None
         raised = sys.exception() or getattr(sys, "last_value", None)
-        if failure is not None and not (self._can_break or failure.__traceback__ or type(raised) is type(failure)):
+        if failure is not None and not (failure.__traceback__ or type(raised) is type(failure)):
             # Warn here, because many programs never read their results, and so would not see the error.
             notify(f"the pool has failed, because {str(failure).rstrip('.')}")
 
@@ -319,12 +311,9 @@ class Spawner(zygote.Forker):
         """Start no further child, report the failure, and end the children. Only the first call has an effect."""
         if self._failure is None:
             self._failure = errors.InitializerFailed(text)
-            self._on_failure(errors.WorkerDied(text) if self._can_break else self._failure)
+            self._on_failure(self._failure)
             for child in self._own_children():
-                if self._can_break:
-                    child.process.terminate()
-                else:
-                    child.kill()
+                child.kill()
 
     def close_sockets(self) -> None:
         """Close the connections to the workers, and the requests that wait."""
@@ -361,15 +350,13 @@ class Spawner(zygote.Forker):
     def _start_child(self, worker: str) -> _Child:
         try:
             if self._has_fork_server:
-                startup.check_fork_server()
-                startup.preload_in_fork_server()
-            post = spawned.Post(worker, self._environment, self._tasks_max, own_id(), self._can_break)
+                _preload_in_fork_server()
+            post = spawned.Post(worker, self._environment, self._tasks_max, own_id())
             child = self._new_child(self._initializer, post)
         except EOFError, ConnectionError:
             if not self._has_fork_server:
                 raise
-            text = "the fork server has exited while it imported the script or a preload. Its own error is above"
-            raise errors.InitializerFailed(f"{text}, unless that code has called exit. {_GUARD}") from None
+            raise errors.InitializerFailed(FORK_SERVER_FAILED) from None
         self._children[child.pid] = child
         self._reactor.watch(child.exit, partial(self._on_unused_exit, child))
         if worker in self._workers:
@@ -421,25 +408,6 @@ class Spawner(zygote.Forker):
         child.is_used = True
         return child.pid, child.exit
 
-    # -- signals of the program's group -------------------------------------------------------------------------------
-    def _start_witness(self) -> None:
-        witness = SignalWitness()
-        _hold(witness.ended, self._witnessing)
-        self._witnessing.callback(self._pass_on_signal, witness)
-        self._reactor.watch(witness.ended, self._replace_witness)
-
-    def _pass_on_signal(self, witness: SignalWitness) -> None:
-        self._reactor.unwatch(witness.ended)
-        if number := witness.reap():
-            for child in self._own_children():
-                with suppress(OSError):
-                    os.killpg(child.pid, number)
-
-    def _replace_witness(self) -> None:
-        self._witnessing.close()
-        with suppress(OSError):  # the calls go on without one
-            self._start_witness()
-
     # -- ending -------------------------------------------------------------------------------------------------------
     def _on_unused_exit(self, child: _Child) -> None:
         self._reactor.unwatch(child.exit)
@@ -456,8 +424,6 @@ class Spawner(zygote.Forker):
             code, report = child.reap()
             if report.startswith(spawned.READY):
                 self._killed_starts = 0
-                if self._can_break and self._replaces and not report.endswith(spawned.LEAVING):
-                    self.fail(f"a worker has ended ({describe_exit(code)})")
             elif not self._kill_at and (report or not child.is_killed):
                 self._judge_failed_start(code, report)
         return code
@@ -467,7 +433,7 @@ class Spawner(zygote.Forker):
         has_exited = code >= 0 and not (self._has_fork_server and code == _UNKNOWN_CODE)
         if report:
             self.fail(report.decode(errors="replace"))
-        elif has_exited or self._can_break or self._killed_starts >= len(self._workers) + KILLED_STARTS_MAX:
+        elif has_exited or self._killed_starts >= len(self._workers) + KILLED_STARTS_MAX:
             self.fail(f"a worker has ended ({describe_exit(code)}) in the script's import or in the initializer")
 
     def _end_all(self) -> None:
