@@ -17,6 +17,7 @@ import tempfile
 import unittest
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 
 import zcluster.futures
 import zcluster.multiprocessing.pool
@@ -32,11 +33,8 @@ POOL_CLASSES = [
     "TestPoolNotLeakOnFailure",
 ]
 EXPECTED = {
-    "test_del_shutdown": "it reads the private `_executor_manager_thread`; see `dropped_and_at_exit`",
     "test_kill_workers": "it expects a call of the private `_force_shutdown`; see `the_executor_ends_its_workers`",
     "test_python_finalization_error": "it refuses the executor's second thread, and the port needs only one",
-    "test_shutdown_deadlock_pickle": "it reads the private `_executor_manager_thread`",
-    "test_shutdown_no_wait": "it reads the private `_call_queue`",
     "test_terminate_workers": "it expects a call of the private `_force_shutdown`; see `the_executor_ends_its_workers`",
 }
 """The tests that fail, each with its reason."""
@@ -60,6 +58,13 @@ def swap_classes_in_programs():
             )
 
     script_helper.assert_python_ok = run_as_script
+
+
+def add_private_attributes():
+    """Some tests wait for the standard executor's two threads. Let them wait for the port's only one."""
+    port = zcluster.futures.ProcessPoolExecutor
+    port._executor_manager_thread = property(lambda executor: executor._ProcessPoolExecutor__executor.thread)
+    port._call_queue = SimpleNamespace(join_thread=lambda: None)
 
 
 @cache
@@ -99,6 +104,7 @@ class Result(unittest.TextTestResult):
 def main(method, *words):
     multiprocessing.set_start_method(method)
     swap_classes_in_programs()
+    add_private_attributes()
     tests = [test for kind in classes(method) for test in unittest.defaultTestLoader.loadTestsFromTestCase(kind)]
     tests = [test for test in tests if not words or any(word in test.id() for word in words)]
     multiprocessing.set_forkserver_preload([name for name in sys.modules if name.startswith(("test.", "zcluster."))])

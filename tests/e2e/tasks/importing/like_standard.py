@@ -1,4 +1,7 @@
-"""Programs that print the same with the standard module and ours. Arguments: the module, a start method, a name."""
+"""Programs that print the same with the standard module and ours. Arguments: the module, a start method, a name.
+
+The module "zcluster" means `zcluster.Pool` with `import_script`.
+"""
 
 import atexit
 import contextlib
@@ -18,7 +21,9 @@ from pathlib import Path
 
 from tests.polling import until
 
-mp = importlib.import_module(sys.argv[1])
+mp = importlib.import_module("multiprocessing" if sys.argv[1] == "zcluster" else sys.argv[1])
+if sys.argv[1] == "zcluster" and __name__ == "__main__":
+    mp.Pool = functools.partial(importlib.import_module("zcluster").Pool, import_script=True)
 rate = "set at the top"
 kept = None
 if __name__ != "__main__" and sys.argv[3] == "exit_handlers" and sys.argv[2] == "spawn":
@@ -193,7 +198,8 @@ def own_process_class():
     class Context(type(mp.get_context())):
         Process = Parent
 
-    with contextlib.closing(importlib.import_module(f"{mp.__name__}.pool").Pool(1, context=Context())) as pool:
+    kind = mp.Pool if sys.argv[1] == "zcluster" else importlib.import_module(f"{mp.__name__}.pool").Pool
+    with contextlib.closing(kind(1, context=Context())) as pool:
         print(pool.apply(start_a_child))
     pool.join()
 

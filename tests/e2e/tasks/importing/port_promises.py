@@ -67,10 +67,11 @@ def the_first_workers_start_before_any_thread():
         assert os.wait()[1] == 0
         with mp.pool.Pool(2, context=Context()) as pool:
             pool.apply(int)
+        assert threads == [1, 1]
     else:
         with ProcessPoolExecutor(2, Context()) as executor:
             executor.submit(int).result()
-    assert threads == [1, 1]
+        assert threads == ([1, 1] if mp.get_start_method() == "fork" else [1])  # otherwise they start on demand
 
 
 def a_refused_process_leaves_no_other():

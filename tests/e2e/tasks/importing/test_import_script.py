@@ -22,8 +22,6 @@ def cluster():
 @pytest.mark.medium(
     only=[
         "state_at_the_creation-forkserver",
-        "memory_maps-spawn",
-        "replacements-forkserver",
         "own_children-fork",
         "a_blocked_callback_holds_up_only_results-fork",
         "a_blocked_input_holds_up_no_result-fork",
@@ -33,9 +31,27 @@ def cluster():
 @all_methods
 @pytest.mark.parametrize("name", programs_of("like_standard.py"))
 def test_program_prints_what_it_prints_with_the_standard_module(tmp_path, name, method):
+    check_like_standard(tmp_path, "zcluster.multiprocessing", name, method)
+
+
+ONLY_OF_PORTS = {
+    "calls_wait_for_each_other_after_quick_calls",
+    "signals_of_the_program_and_the_workers",
+    "terminate_ends_only_the_workers",
+}
+
+
+@pytest.mark.medium(only=["memory_maps-spawn", "replacements-forkserver"])
+@methods
+@pytest.mark.parametrize("name", [name for name in programs_of("like_standard.py") if name not in ONLY_OF_PORTS])
+def test_program_prints_the_same_with_import_script(tmp_path, name, method):
+    check_like_standard(tmp_path, "zcluster", name, method)
+
+
+def check_like_standard(directory, our_module, name, method):
     standard, ours = (
-        run(tmp_path / module, HERE / "like_standard.py", module, method, name)
-        for module in ("multiprocessing", "zcluster.multiprocessing")
+        run(directory / module, HERE / "like_standard.py", module, method, name)
+        for module in ("multiprocessing", our_module)
     )
     assert standard[0]
     assert ours == standard

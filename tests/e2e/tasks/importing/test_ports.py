@@ -41,11 +41,11 @@ def test_workers_end_with_a_killed_program_whose_fork_lives_on(tmp_path, state, 
 CAUSES = {
     "no guard": "if __name__ == '__main__':",
     "import raises": "LookupError: no settings",
-    "import exits": "exit code 3",
-    "import ends": "exit code 0",
+    "import exits": "has ended (exit ",  # the standard fork server turns the code into 1
+    "import ends": "exit 0",
     "import crashes": "SIGSEGV",
     "initializer raises": "OSError: no database",
-    "initializer exits": "exit code 5",
+    "initializer exits": "exit 5",
 }
 
 
@@ -59,6 +59,13 @@ def test_a_failed_start_ends_the_pool_and_shows_its_cause(tmp_path, trouble, use
     assert errors.count("zcluster: the pool has failed") == 1, errors
     assert ("InitializerFailed: " in errors) == (use == "port"), errors
     assert len(noted(tmp_path / "imports")) < 10
+
+
+@methods
+def test_a_worker_that_ends_before_it_has_read_its_arguments_is_not_taken_for_the_fork_server(tmp_path, method):
+    _, errors = run(tmp_path, HERE / "troubled.py", method, "import raises", "large port", "", code=1)
+    assert CAUSES["import raises"] in errors
+    assert "InitializerFailed: a worker has ended" in errors
 
 
 @all_methods

@@ -46,8 +46,10 @@ def main():
         return
     if CLUSTER:
         pool = context.Pool(2, *setup, cluster=CLUSTER)
-    elif USE in ("port", "unread port"):
+    elif USE == "large port":
         pool = context.Pool(2, *setup)
+    elif USE in ("port", "unread port"):
+        pool = context.Pool(2, initialize, [b""])
     else:
         pool = zcluster.Pool(2, *setup, context=context, import_script=True)
     with pool:
