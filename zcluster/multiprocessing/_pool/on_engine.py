@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from contextlib import suppress
 from multiprocessing import pool as standard
 
 from zcluster.base.text.notices import notify
@@ -28,7 +29,7 @@ class EngineBackend(Engine):
     """A `Backend`. The target of a call is its receiver.
 
     Raises:
-        InitializerFailed: The fork server cannot import the script.
+        InitializerFailed: The fork server cannot import the script, or a worker with large arguments cannot.
     """
 
     def __init__(self, count: int, new_process: Callable[..., Any], setup: Setup, on_room: Callable[[], None]) -> None:
@@ -38,15 +39,18 @@ class EngineBackend(Engine):
         self._killed_starts = 0
         try:
             for place in self.places:
-                self.processes.append(self.start_worker(place))
-        except BaseException as error:
+                self._start(place, attempts=1)
+        except BaseException:
             self.end()
-            if isinstance(error, EOFError | ConnectionError):
-                from zcluster.errors import InitializerFailed
-
-                raise InitializerFailed(children.FORK_SERVER_FAILED) from None
             raise
         self.thread.start()
+
+    def _start(self, place: Place, attempts: int) -> None:
+        for _ in range(attempts):
+            with suppress(EOFError, ConnectionError):  # the process has ended before it had read its arguments
+                self.processes.append(self.start_worker(place))
+                return
+        raise _start_failure("a worker or the fork server has ended")
 
     def prepare(self, function: Callable[..., Any]) -> Any:
         return function
@@ -117,16 +121,15 @@ class EngineBackend(Engine):
         is_starting = place.cells[wire.PHASE] == wire.STARTING
         self._killed_starts = self._killed_starts + 1 if is_starting else 0
         if ticket in self.flying or is_starting:
-            from zcluster.errors import InitializerFailed, WorkerDied
+            from zcluster.errors import WorkerDied
             from zcluster.system.process import describe_exit
 
             how = describe_exit(code)
             if ticket in self.flying:
                 self.finish([(self.land(ticket), False, WorkerDied(f"the worker {process.name} has ended ({how})"))])
             elif (code or 0) >= 0 or self._killed_starts >= self.count + children.KILLED_STARTS_MAX:
-                text = f"a worker has ended ({how}) in the script's import or in the initializer"
-                raise InitializerFailed(f"{text}. If it has raised an error, that is above. {children.GUARD}")
-        self.processes.append(self.start_worker(place))
+                raise _start_failure(f"a worker has ended ({how})")
+        self._start(place, children.KILLED_STARTS_MAX)
         self._on_room()
 
     def on_error(self, error: BaseException) -> None:
@@ -137,3 +140,10 @@ class EngineBackend(Engine):
     def _fail_all(self, calls: list[Call]) -> None:
         for receiver, index, *_ in calls:
             receiver.receive(index, [(False, self.error)])
+
+
+def _start_failure(what: str) -> Exception:
+    from zcluster.errors import InitializerFailed
+
+    text = f"{what} in the script's import or in the initializer. If it has raised an error, that is above"
+    return InitializerFailed(f"{text}. {children.GUARD}")
