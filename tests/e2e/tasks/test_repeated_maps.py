@@ -28,19 +28,17 @@ def alarm(*_): raise Alarm
 def note(text):
     with open("runs", "a") as file: print(text, file=file)
 def runs(): return Path("runs").read_text().split() if os.path.exists("runs") else []
-def borrow(pool, step, is_dealt=True):
-    sender = pool._traffic.link.sender
+def borrow(pool, step):
+    sender = pool._feeder.backend._sender.link.sender
     def bypasses_router():
         routed = sender._submitted
         for _ in range(4): step()
-        return sender._submitted == routed and (pool._traffic.dealer.quick_map or not is_dealt)
+        return sender._submitted == routed
     until(bypasses_router)
 def borrow_for_maps(pool, function): borrow(pool, lambda: pool.map(function, [None] * 4 * pool._processes))
 def burst(pool, function, items, **options): return [pool.apply_async(function, (item,), **options) for item in items]
 def outcomes(results): return [error_of(result.get, 60) or result.get() for result in results]
-def borrow_for_calls(pool, function): borrow(pool, lambda: outcomes(burst(pool, function, [None] * 40)), False)
-def hold_calls():
-    zcluster.multiprocessing._pool.loops.HOLD_NS = zcluster.multiprocessing._pool.loops.GAP_NS = 3600 * 10**9
+def warm_up(pool, function): outcomes(burst(pool, function, [None] * 200))
 """
 
 
@@ -66,14 +64,14 @@ def test_loops_wake_no_other_thread_and_need_no_router(loop):
         import numpy
         from unittest import mock
         rows = numpy.arange(32.0).reshape(16, 2)
-        def total(row): return row.sum()
-        def check_map(): assert pool.map(total, rows) == list(rows.sum(1))
+        def check_map(): assert pool.map(abs, range(-16, 0)) == list(range(16, 0, -1))
         def check_apply(): assert pool.apply(divmod, (7, 2)) == (3, 1)
         def check_arrays(): assert (numpy.hstack(pool.map(numpy.transpose, numpy.split(rows, 4))) == rows.T).all()
-        with Pool(2) as pool, mock.patch.multiple(pool._traffic, decode=None, start_reader=None):
-            borrow(pool, check_map)
+        with Pool(2) as pool:
             borrow(pool, check_arrays)
-            borrow(pool, check_apply, is_dealt=False)
+            with mock.patch.object(pool._feeder.backend._sender, "_wakeup", None):
+                borrow(pool, check_map)
+                borrow(pool, check_apply)
     """)
 
 
@@ -137,7 +135,7 @@ def test_only_the_results_thread_unpickles_objects_and_a_handler_can_interrupt_t
                 until(lambda: signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1) or is_caught.is_set())
         def fit(text): return text and Model(text)
         def check(step, text):
-            borrow(pool, lambda: step(None), is_dealt=False)
+            borrow(pool, lambda: step(None))
             is_caught.clear()
             alarms.append(Alarm)
             assert type(error_of(step, text)) is Alarm
@@ -151,28 +149,6 @@ def test_only_the_results_thread_unpickles_objects_and_a_handler_can_interrupt_t
                 check(lambda text: pool.apply(fit, (text,)), text)
                 check(lambda text: pool.map(fit, [None, text, None]), text)
         assert threads == ["zcluster-pool-results"] * 4
-    """)
-
-
-@pytest.mark.medium
-@pytest.mark.parametrize("kind", ["Alarm", "KeyboardInterrupt", "SystemExit"])
-def test_a_handlers_exception_during_the_pickling_of_an_array_costs_no_call(loop, kind):
-    assert not loop(f"""
-        import numpy, pytest
-        def alarm(*_): raise {kind}
-        from zcluster.tasks.shipping.pickling import arrays
-        def work(row): note(row[0])
-        def reduce_with_signal(row):
-            if row[0] == 3 and threading.current_thread() is threading.main_thread():
-                signal.raise_signal(signal.SIGUSR1)
-            return arrays.reduce_copy(row)
-        signal.signal(signal.SIGUSR1, alarm)
-        with Pool(2) as pool:
-            arrays.policy.set(reduce_with_signal)
-            with pytest.raises({kind}): pool.map(work, numpy.arange(8).reshape(8, 1))
-            pool.close()
-            pool.join()
-        assert sorted(runs()) == list("01234567")
     """)
 
 
@@ -230,25 +206,18 @@ def test_no_call_of_an_interrupted_map_is_repeated_if_its_runner_dies_just_after
 
 
 @pytest.mark.medium
-def test_map_async_returns_its_result_despite_a_handlers_exception_during_the_pickling(loop):
+def test_a_handlers_exception_during_the_pickling_leaves_map_async_and_costs_no_call(loop):
     assert not loop("""
-        import numpy
-        from zcluster.tasks.shipping.pickling import arrays
-        def interrupt_caller():
-            if threading.current_thread() is threading.main_thread(): signal.raise_signal(signal.SIGUSR1)
         class Item:
             def __reduce__(self):
-                interrupt_caller()
+                if threading.current_thread() is threading.main_thread(): signal.raise_signal(signal.SIGUSR1)
                 return int, ()
-        def reduce_with_signal(row):
-            interrupt_caller()
-            return arrays.reduce_copy(row)
         signal.signal(signal.SIGUSR1, alarm)
-        with Pool(2) as pool:
-            result = pool.map_async(abs, [1, Item(), 3])
-            assert type(error_of(result.get)) is Alarm
-            arrays.policy.set(reduce_with_signal)
-            assert pool.map_async(len, numpy.zeros((3, 2))).get() == [2, 2, 2]
+        with Pool(1) as pool:
+            assert type(error_of(pool.map_async, note, [1, Item(), 3])) is Alarm
+            pool.close()
+            pool.join()
+        assert runs() == list("103")
     """)
 
 
@@ -336,7 +305,7 @@ def test_a_subclass_may_have_a_helper_that_is_named_like_a_method(loop):
 
 
 @pytest.mark.medium
-def test_a_loop_of_calls_needs_no_router_and_each_call_keeps_its_own_arguments_and_outcome(loop):
+def test_each_call_of_a_loop_keeps_its_own_arguments_and_outcome(loop):
     assert not loop("""
         def work(items, power=1):
             items.append(1 / items[0])
@@ -353,7 +322,7 @@ def test_a_loop_of_calls_needs_no_router_and_each_call_keeps_its_own_arguments_a
                 if number % 20: assert one == ((number % 20) ** (2 if number % 3 else 1), 2)
                 else: assert type(one) is ZeroDivisionError and "1 / items[0]" in str(one.__cause__)
         with Pool(1) as pool:
-            borrow(pool, generation, is_dealt=False)
+            for _ in range(5): generation()
     """)
 
 
@@ -364,7 +333,7 @@ def test_a_slow_call_in_a_loop_delays_neither_earlier_results_nor_later_calls_an
             if number == 20: until(lambda: len(runs()) == 61)
             return number
         with Pool(2) as pool:
-            borrow_for_calls(pool, work)
+            warm_up(pool, work)
             results = burst(pool, work, range(60), callback=note)
             assert pool.map(note, ["first", "second"]) == [None, None]
             assert outcomes(results) == list(range(60))
@@ -379,7 +348,7 @@ def test_a_call_in_a_loop_that_kills_its_runner_is_lost_alone(loop):
             if number == 20: os._exit(1)
             return number
         with Pool(2) as pool:
-            borrow_for_calls(pool, work)
+            warm_up(pool, work)
             found = outcomes(burst(pool, work, range(60)))
         assert type(found.pop(20)) is zcluster.WorkerDied and found == [*range(20), *range(21, 60)]
         assert sorted(map(int, runs())) == list(range(60))
@@ -387,66 +356,21 @@ def test_a_call_in_a_loop_that_kills_its_runner_is_lost_alone(loop):
     assert "was lost" in notice
 
 
-@pytest.mark.medium
-def test_held_calls_leave_when_the_program_needs_them_but_not_from_its_fork_or_after_terminate(loop):
-    assert not loop("""
-        import time, warnings
-        warnings.filterwarnings("ignore", ".*is multi-threaded, use of fork", module="__main__")  # its own fork
-        def held(pool, name):
-            outcomes(burst(pool, abs, range(9)))
-            results = burst(pool, note, [name] * 9)
-            assert pool._traffic.dealer.due_at > zcluster.multiprocessing._pool.loops.HOLD_NS / 2 + time.monotonic_ns()
-            return results[-1]
-        with Pool(2) as pool:
-            hold_calls()
-            pool.apply_async(abs, (0,)).get()
-            until(held(pool, "ready").ready)
-            held(pool, "map"), pool.map(abs, [0])
-            last = held(pool, "fork")
-            if not (child := os.fork()):
-                last.wait(0)
-                os._exit(0)
-            os.waitpid(child, 0)
-            assert pool._traffic.dealer.waiting
-            last.wait()
-            last = held(pool, "close")
-            pool.close(), pool.join()
-            assert last.ready() and sorted(runs()) == sorted(["ready", "map", "fork", "close"] * 9)
-        with Pool(2) as pool:
-            pool.apply_async(abs, (0,)).get()
-            last = held(pool, "terminate")
-        assert not last.ready() and runs().count("terminate") <= 2
-    """)
-
-
 def test_held_calls_leave_if_the_program_waits_by_other_means(loop):
     assert not loop("""
         import queue
         with Pool(2) as pool:
             for _ in range(3):
-                borrow_for_calls(pool, str)
+                warm_up(pool, str)
                 found = queue.Queue()
                 burst(pool, str, range(40), callback=found.put)
                 assert sorted(int(found.get(timeout=60)) for _ in range(40)) == list(range(40))
     """)
 
 
-def test_held_calls_fail_if_the_connection_is_closed_under_the_pool(loop):
-    assert not loop("""
-        with Pool(2) as pool:
-            hold_calls()
-            outcomes(burst(pool, abs, range(9)))
-            errors = []
-            burst(pool, abs, range(9), error_callback=errors.append)
-            pool._traffic.link.close()
-            until(lambda: len(errors) >= 7)
-            assert {type(error) for error in errors} == {zcluster.Closed}
-    """)
-
-
 def test_a_loop_pickles_only_a_bounded_size_ahead_of_stuck_workers(loop):
     assert not loop("""
-        from zcluster.multiprocessing._pool.traffic import FLIGHT_BYTES
+        from zcluster.multiprocessing._pool.feeding import FLIGHT_BYTES
         pickled = []
         class Load:
             def __reduce__(self):
@@ -456,7 +380,7 @@ def test_a_loop_pickles_only_a_bounded_size_ahead_of_stuck_workers(loop):
             if item is not None: until(lambda: os.path.exists("open"))
             return len(item or "")
         with Pool(2) as pool:
-            borrow_for_calls(pool, work)
+            warm_up(pool, work)
             results = burst(pool, work, [Load()] * 2000)
             assert len(pickled) * 20_000 < 2 * FLIGHT_BYTES
             Path("open").touch()
@@ -472,7 +396,7 @@ def test_the_output_of_a_call_in_a_loop_precedes_its_result(loop):
             if number == 20: until(lambda: len(runs()) == 59)
             return number
         with contextlib.redirect_stdout(io.StringIO()) as output, Pool(2) as pool:
-            borrow_for_calls(pool, work)
+            warm_up(pool, work)
             outcomes(burst(pool, work, range(60), callback=lambda number: note(f"<{number}>" in output.getvalue())))
         assert runs() == ["True"] * 60
     """)

@@ -77,7 +77,7 @@ def test_seeds_with_failing_forks_keep_every_promise():
 def test_seeds_with_the_tasks_of_a_pool_keep_every_promise():
     first = (SEED - 1) * 1_000_000
     paths = {path for seed in range(first, first + deep(30)) for path in PoolScenario(seed).run()}
-    assert paths >= {"a cut is lost", "a poison call is given up", "outcomes leave before their chunk"}
+    assert paths >= {"a cut is lost", "a poison call is given up", "a chunk is divided"}
 
 
 def run_loans(scenario, seeds_min, *paths):
@@ -93,12 +93,12 @@ def run_loans(scenario, seeds_min, *paths):
 
 @apart
 def test_seeds_with_the_loops_of_a_pool_keep_every_promise():
-    run_loans(LoopScenario, 100, "a share has several chunks", "a share is cut", "a call waits for an earlier one")
+    run_loans(LoopScenario, 100, "a loaned task is registered", "a call waits for an earlier one")
 
 
 @apart
 def test_seeds_with_loops_of_apply_async_keep_every_promise():
-    run_loans(BurstScenario, 60, "outcomes leave before their share", "a call waits for an earlier one")
+    run_loans(BurstScenario, 60, "a call waits for an earlier one")
 
 
 @apart

@@ -15,9 +15,9 @@ WAIT_S = 5
 
 
 def new_result():
-    return results.CallResult(
-        SimpleNamespace(_cache={}, _traffic=SimpleNamespace(loop=SimpleNamespace(end=int))), None, None
-    )
+    feeder = SimpleNamespace(backend=SimpleNamespace(attend=id))
+    pool = SimpleNamespace(_cache={}, _callbacks=results.Callbacks("results"), _feeder=feeder)
+    return results.CallResult(pool, None, None)
 
 
 def call_at_line(step, call, traced):
@@ -43,7 +43,7 @@ def test_no_outcome_is_missed_just_before_a_wait():
     for step in itertools.count(1):
         result = new_result()
         try:
-            value = call_at_line(step, lambda: result.receive(0, (True, 7)), lambda: result.get(0))  # noqa: B023
+            value = call_at_line(step, lambda: result.receive(0, [(True, 7)]), lambda: result.get(0))  # noqa: B023
         except multiprocessing.TimeoutError:
             break
         assert value == 7
@@ -62,5 +62,5 @@ def test_all_waiters_wake_however_their_first_waits_interleave(step):
 
         first = threads.submit(call_at_line, step, wait_too, lambda: result.get(WAIT_S))
         until(lambda: result._awaited is not None and len(result._awaited._cond._waiters) == 2)
-        result.receive(0, (True, 7))
+        result.receive(0, [(True, 7)])
         assert [first.result(), second[0].result()] == [7, 7]

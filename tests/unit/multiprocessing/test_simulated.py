@@ -9,7 +9,7 @@ from zcluster.tasks.worker.custody import UNREGISTERED_MAX, HeldTask, TaskTable,
 from zcluster.tasks.worker.inbox import DefinitionStore
 
 SINGLE = p.POOLED | p.AT_MOST_ONCE
-TEN = with_calls(SINGLE | p.CHUNK | p.INDEPENDENT, 0, 10)
+TEN = with_calls(SINGLE | p.CHUNK, 0, 10)
 
 
 def running_chunk():
@@ -29,8 +29,8 @@ def resubmitted_chunk(*held):
     return bench
 
 
-def cut(bench, made, outcomes=b"", number=1):
-    reply = p.RecallReply(p.TaskId(A, number), False, made, outcomes=outcomes)
+def cut(bench, made, number=1):
+    reply = p.RecallReply(p.TaskId(A, number), False, made)
     bench.d.on_results(1, p.Done(0, recalled=[reply]), [], bench.now)
     return bench.take()
 
@@ -64,36 +64,6 @@ def test_adopted_part_is_lost_when_handed_back_because_it_may_have_been_shorter(
     assert unfinished(bench) == {1: 3, 4: 1}
 
 
-def test_adopted_part_sends_no_outcome_for_a_call_of_the_next_part():
-    bench = resubmitted_chunk(1, 5)
-    assert statuses(cut(bench, 3))[8] == p.LOST
-    assert statuses(cut(bench, 5, b"of the calls 5 to 8", number=5)) == {}
-
-
-def test_outcomes_at_a_cut_reach_the_client_and_the_chunk_goes_on():
-    bench = running_chunk()
-    (update,) = cut(bench, 3, b"two outcomes").clients
-    assert update.results == [p.Result(1, p.PARTIAL, b"two outcomes")]
-    assert statuses(bench.done(1, 1)) == {1: p.RETURNED}
-
-
-def test_outcomes_reach_the_client_when_no_call_is_left_to_cut_off():
-    assert statuses(cut(running_chunk(), 10, b"nine outcomes")) == {1: p.PARTIAL}
-
-
-def test_cut_of_a_share_does_not_let_later_tasks_overtake_recalled_ones():
-    bench = registered_call("w1, second")
-    worker = bench.d.workers[1]
-    bench.d.queue.recall(worker, [p.TaskId(A, 2)])
-    assert statuses(cut(bench, 0, b"\x01")) == {1: p.PARTIAL} and worker.recalling
-
-
-def test_outcomes_for_a_client_that_has_left_are_dropped():
-    bench = running_chunk()
-    bench.d.client_gone(A)
-    assert cut(bench, 3, b"two outcomes").clients == []
-
-
 def test_death_of_a_runner_spares_the_calls_that_were_cut_off():
     bench = running_chunk()
     cut(bench, 3)
@@ -101,8 +71,8 @@ def test_death_of_a_runner_spares_the_calls_that_were_cut_off():
     assert unfinished(bench) == {4: 1, 5: 3, 8: 3}
 
 
-@pytest.mark.parametrize(("flags", "is_alone"), [(0, False), (SINGLE, False), (p.NO_RERUN, True), (TEN, True)])
-def test_runner_holds_several_pooled_tasks_but_an_independent_chunk_alone(flags, is_alone):
+@pytest.mark.parametrize(("flags", "is_alone"), [(0, False), (SINGLE, False), (p.NO_RERUN, True)])
+def test_runner_holds_several_pooled_tasks_but_an_unbatched_one_alone(flags, is_alone):
     assert needs_own_batch(flags) == is_alone
     inbox = DefinitionStore()
     inbox.learn([P, F], [C])

@@ -87,7 +87,7 @@ class ExecutorBackend:
             else:
                 self._program = _make_program(initializer, initargs, calls_max, True, track_changes)
                 backend = self._ship(forks, new_process, cluster, count)
-            sender = self._sender = PoolSender(backend.open(), self._program, self.count, on_room)
+            sender = self._sender = PoolSender(backend.open(), self._program, self.count, self._is_limited, on_room)
             self.prepare, self.send, self.send_chunk = sender.prepare, sender.send, sender.send_chunk
             self.has_room, self.attend, self.close = sender.has_room, sender.attend, sender.close
             if initializer is not None:
@@ -143,14 +143,14 @@ class ExecutorBackend:
         listener = self._opened.enter_context(peers.listen(address))
         listener.setblocking(False)
         backend = self._connect(program, cluster)
-        available = self._count_workers(backend, count)
-        first = iter([new_process() for _ in range(count or available)])
+        self._count_workers(backend, count)
+        first = iter([new_process() for _ in range(count or self.count)])
         streams = {} if self._private is None else identity.copy_streams(self._opened)
         answer = partial(identity.answer, listener, lambda: next(first, None) or new_process(), streams)
         channel = backend.open().channel
         with channel.lock:
             channel.watch(listener.fileno(), select.POLLIN, lambda _: answer())
-        if self.count == available:
+        if not self._is_limited:
             backend.warm_up()
         return backend
 
@@ -170,8 +170,8 @@ class ExecutorBackend:
             raise NotSupported("a Pool needs a zcluster cluster that has workers. For Dask or Ray, use Executor")
         return pool.backend
 
-    def _count_workers(self, backend: ClusterTaskBackend, count: int | None) -> int:
-        """Open the connection, and set `count`. Return the number of the cluster's workers."""
+    def _count_workers(self, backend: ClusterTaskBackend, count: int | None) -> None:
+        """Open the connection, and set `count`."""
         session = backend.open().session
         if self._private is not None:
             backend.open().own_files()
@@ -181,13 +181,13 @@ class ExecutorBackend:
                 raise session.refused
         available = backend.count_workers()
         self.count = min(count or available, available)
-        if self.count < available:
+        self._is_limited = self.count < available
+        if self._is_limited:
             notify(
                 f"the pool runs {count} of its calls at once, but on any of the cluster's {available} workers. Each "
                 "has its own globals, and calls the initializer. Quick calls are slow, because none is sent ahead. To "
                 "use all workers, leave out the number of processes"
             )
-        return available
 
     # -- the end ------------------------------------------------------------------------------------------------------
     def _serve(self) -> None:

@@ -54,11 +54,13 @@ class PoolFunction:
 
     Attributes:
         batch_size: the most calls in the next batch of an `imap`.
+        was_large: a recent call had large arguments or a large result, which a batch would only copy more often.
     """
 
     prepared: PreparedCall | None = None
     compared: Compared | None = None
     batch_size = 1
+    was_large = False
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self.function = function
@@ -88,6 +90,7 @@ class PoolTask:
         return self.prepared is NOT_PREPARED
 
     def settle(self, status: int, data: bytes, buffers: p.Buffers) -> None:
+        self.function.was_large = not calls_of(self.flags) and bool(buffers or self.buffers)
         if status == p.RETURNED and self.is_batch():
             calls = calls_of(self.flags) or 1
             call_ns = max(1, duration_in(buffers[0] if buffers else data) or CHUNK_NS) / calls
@@ -137,18 +140,22 @@ class PoolTask:
 class PoolSender:
     """The sending half of a `Backend`, for a pool that runs `count` calls at once.
 
+    Args:
+        is_limited: the cluster has more workers than that.
+
     Attributes:
         unfinished: the tasks from their pickling until the delivery of their outcomes.
         is_stopped: no further task is sent, and no further outcome is delivered.
     """
 
-    def __init__(self, link: RouterConnection, program: BasicProgram, count: int, on_room: Callable[[], None]) -> None:
+    def __init__(
+        self, link: RouterConnection, program: BasicProgram, count: int, is_limited: bool, on_room: Callable[[], None]
+    ) -> None:
         self.link = link
         self.unfinished: set[PoolTask] = set()
         self.is_stopped = self._is_closed = self._is_batching = False
-        self._program, self._count, self._on_room = program, count, on_room
-        self._is_limited = count < link.sender.workers
-        self._may_batch = not self._is_limited and link.spec.settings.balance in BALANCERS  # others split no batch
+        self._program, self._count, self._is_limited, self._on_room = program, count, is_limited, on_room
+        self._may_batch = not is_limited and link.spec.settings.balance in BALANCERS  # others split no batch
         self._flight_bytes = 0
         self._last_function: p.Definition | None = None
         self._arrived: deque[tuple[PoolTask, Any]] = deque()  # the first may be in the middle of its delivery
@@ -167,7 +174,8 @@ class PoolSender:
 
     @shielded
     def send(self, receiver: Any, index: int, function: Any, args: Any, keywords: Any) -> None:
-        if receiver.may_batch and self._may_batch and self._maybe_queue(receiver, index, function, args):
+        may_batch = receiver.may_batch and self._may_batch and not function.was_large
+        if may_batch and self._maybe_queue(receiver, index, function, args):
             return
         is_bound = function.prepared is None and type(function.function) in (partial, MethodType)
         if is_bound and type(args) in (tuple, list) and type(receiver) is CallResult:
@@ -185,7 +193,7 @@ class PoolSender:
             try:
                 self._send(task, (items, are_tuples), (), gather=is_small)
             except BaseException:
-                if task not in self.unfinished:
+                if not task.number and task not in self.unfinished:  # the front may send it again
                     receiver.sent = index
                 raise
         if task.buffers is not None:  # the next chunk may take long to pickle
@@ -219,6 +227,7 @@ class PoolSender:
                     task.prepared, args, keywords, link.files, None, function.compared
                 )
                 task.flags |= p.KEYWORDS if keywords else 0
+                function.was_large |= task.buffers is not None and not task.flags & p.CHUNK
         except Exception as error:
             if error is witness.raised:
                 raise

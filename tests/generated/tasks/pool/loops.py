@@ -1,4 +1,4 @@
-"""A seeded program that repeats small maps or loops of calls. Most are quick, so that the others meet loans and shares.
+"""A seeded program that repeats small maps or loops of calls. Most are quick, so that the others meet loans.
 
     python -m tests.generated.tasks.pool.loops SEED KIND WORKERS|CLUSTER
 
@@ -117,7 +117,7 @@ def main(seed, kind, place):
         with open_pool(kind, place) as pool:
             is_pool = kind != "executor"
             workers = pool._processes if is_pool else pool._max_workers
-            link = pool._traffic.link if is_pool else pool._pool.backend.open()
+            link = pool._feeder.backend._sender.link if is_pool else pool._pool.backend.open()
             function = Stepper(file.name, 0 if is_pool else 0.0006)
             for check in [check_map] * ROUNDS + [check_calls] * (ROUNDS if is_pool else 0):
                 length = rng.choice([4 * workers, 8 * workers, rng.randint(1, 12 * workers)])

@@ -32,7 +32,7 @@ from zcluster.tasks import protocol as p
 ROOT = Path(__file__).parents[4]
 HOUR_NS = 3600 * 10**9
 WAIT_S = 60
-STEP_CALLS = {"apply": 1, "map": 8, "apply_async": 40}
+STEP_CALLS = {"apply": 1, "map": 8}
 
 
 def run_program(seed, kind, place):
@@ -52,10 +52,10 @@ def test_quick_and_slow_maps_of_one_function_keep_their_chunks_and_run_each_call
 
 
 class Loop:
-    """Repeats `apply`, `map` or a loop of `apply_async`, with new numbers for the calls."""
+    """Repeats `apply` or `map`, with new numbers for the calls."""
 
     def __init__(self, pool, method, path):
-        self.link = pool._traffic.link
+        self.link = pool._feeder.backend._sender.link
         self._pool = pool
         self._method = method
         self._numbers = count()
@@ -68,11 +68,6 @@ class Loop:
         items = [(number, number == gated) for number in numbers]
         if self._method == "map":
             return self._pool.map(self._function, items)
-        if self._method == "apply_async":
-            results = [self._pool.apply_async(gated_call, (*self._function.args, item)) for item in items]
-            for result in results:
-                result.wait()
-            return [result.get() for result in results]
         return [self._pool.apply(gated_call, (*self._function.args, *items))]
 
     def borrow(self):
@@ -85,11 +80,6 @@ class Loop:
                     assert not isinstance(attempt(self.step, self.draw()), WorkerDied)
                 assert self.link.sender._submitted == routed and self.link.sender.loans.by_worker
 
-    def is_struck_after(self, answer):
-        """Return whether to kill just after this answer. The first calls of a loop travel alone, so skip those."""
-        call = self.link.calls.get(answer.number)
-        return self._method != "apply_async" or getattr(call, "may_return_parts", False)
-
     def register(self):
         with self.link.channel.lock:
             self.link.sender.loans.register(list(self.link.sender.loans.in_flight))
@@ -101,7 +91,7 @@ def withhold_answers(loop, patch):
     link, withheld = loop.link, []
 
     def on_message(key, frames, now):
-        if frames[0][0] == p.ANSWER and loop.is_struck_after(p.unpack(frames[0])[1]):
+        if frames[0][0] == p.ANSWER:
             withheld.append(frames)
         else:
             link._on_message(key, frames, now)
@@ -154,7 +144,7 @@ def strike_one_step(cluster, loop, path, victim, moment):
 
 
 @linux_only("loans")
-@pytest.mark.medium(only=["runner-map", "runner-apply_async"])
+@pytest.mark.medium(only=["runner-map", "runner-apply"])
 @pytest.mark.parametrize("method", STEP_CALLS)
 @pytest.mark.parametrize("victim", ["runner", "worker", "router"])
 def test_no_call_runs_twice_after_a_kill_before_during_or_just_after_its_answer(tmp_path, victim, method):
@@ -189,7 +179,6 @@ def run_uneven_loop(pool, path, numbers, rng):
     return [number for number, one in outcomes.items() if one == number]
 
 
-@linux_only("loans")
 @pytest.mark.parametrize("number", range(deep(1)))
 def test_no_call_of_uneven_loops_runs_twice_under_kills(tmp_path, number):
     rng = random.Random(f"{SEED} {number}")
@@ -197,12 +186,11 @@ def test_no_call_of_uneven_loops_runs_twice_under_kills(tmp_path, number):
     Path(path).touch()
     spawn = multiprocessing.get_context("spawn")
     with LocalCluster(nodes=1, workers=2) as cluster, Pool(cluster=cluster.directory, context=spawn) as pool:
-        loans = pool._traffic.link.sender.loans
         for victim in rng.sample(["runner", "worker", "router"], 8, counts=[6, 1, 1]):
             for trial in eventually():
                 with trial:
                     returned += run_uneven_loop(pool, path, numbers, rng)
-                    assert len(loans.by_worker) == 2
+                    assert len({run.worker for run in ledger.read_runs(path)}) == 2
             handles = {"runner": [], "worker": cluster.workers, "router": cluster.routers}[victim]
             runners = {run.worker: run.pid for run in ledger.read_runs(path)}.values()
             pid = rng.choice([handle.pid for handle in handles] or list(runners))

@@ -18,7 +18,7 @@ from tests.unit.tasks.simulation.scenario import Scenario
 KINDS = {
     "--pool": (PoolScenario, "the tasks of a Pool"),
     "--loops": (LoopScenario, "the loops of a Pool's apply and map, which earn loans"),
-    "--bursts": (BurstScenario, "the loops of a Pool's apply_async, which travel as shares"),
+    "--bursts": (BurstScenario, "the loops of a Pool's apply_async"),
     "--executors": (ExecutorScenario, "the submits and maps of executors"),
 }
 

@@ -335,7 +335,6 @@ class Oracle:
         if receiver.path.endswith(".loan"):
             flags = runner_protocol.decode_loaned_task(data).flags
             self.reached["a loaned task"] += 1
-            self.reached["a share of calls"] += flags & (p.SHARE | p.CHUNK) == p.SHARE
             self.reached["a loaned call of a map"] += bool(flags & p.WANTS_LOAN and not flags & p.POOLED)
             self.on_moment("before a loaned task", None)
             kernel.log("->", receiver.path, _shown(data))
@@ -351,7 +350,6 @@ class Oracle:
         kind, body = p.unpack(frame)
         self.reached[KINDS[kind]] += 1
         if kind == p.ANSWER and startup.is_lent:
-            self.reached["a share has several chunks"] += len(self._runs_in(body.payload)) > 2
             self.on_moment("just after an answer", kernel.current)
         elif kind == p.DONE:
             for result in body.results:
@@ -360,15 +358,12 @@ class Oracle:
             for reply in body.recalled:
                 self.reached["a recall succeeds" if reply.returned else "a recall is too late"] += 1
                 self.reached["a running chunk is cut"] += bool(reply.calls)
-                self.reached["a share is cut"] += len(reply.outcomes) == 1
-                self.reached["outcomes leave before their share"] += not reply.calls and b"<run" in reply.outcomes
         elif kind == p.WORK:
             self._calls_in.update((task.id, calls_of(task.flags)) for task in body.tasks)
             self.reached["a task is revoked"] += bool(body.revoked)
         elif kind == p.UPDATE:
             if body.cuts:
                 self.before_cut()
-            self.reached["outcomes leave before their chunk"] += any(one.status == p.PARTIAL for one in body.results)
             self.reached["a chunk is divided"] += bool(body.cuts)
             for cut in body.cuts:  # idle workers alone would explain at most two parts each, and one more
                 self.reached["a chunk is divided at its pace"] += len(cut.lengths) > 2 * kernel.machine.workers + 1

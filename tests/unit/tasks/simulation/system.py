@@ -40,10 +40,7 @@ from zcluster.transport import sockets as transport
 
 ZYGOTE_PID = 2
 OTHER_MODULES = (
-    "multiprocessing._pool.loops",
-    "multiprocessing._pool.requests",
-    "multiprocessing._pool.shares",
-    "multiprocessing._pool.traffic",
+    "multiprocessing._pool.sending",
     "tasks.shipping.calls",
     "transport.datagrams",
     "transport.liveness",
