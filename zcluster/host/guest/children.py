@@ -5,6 +5,7 @@ import select
 import signal
 import sys
 from _thread import start_new_thread
+from contextlib import suppress
 
 KILLED_STARTS_MAX = 3
 """A pool fails once all its workers, and this many more, were killed one after the other before they were ready."""
@@ -62,9 +63,11 @@ def die_at_hang_up(pipe: int) -> None:
     if sys.platform == "linux":  # the kernel sends the signal, so a call that holds the GIL cannot delay it
         import fcntl
 
-        fcntl.fcntl(pipe, _F_SETSIG, signal.SIGKILL)
-        fcntl.fcntl(pipe, fcntl.F_SETOWN, os.getpid())
-        fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)
-        watch(0)
-    else:
-        start_new_thread(watch, (None,))
+        with suppress(OSError):  # an open file has only one owner, so this process needs its own
+            own = os.open(f"/proc/self/fd/{pipe}", os.O_RDONLY | os.O_NONBLOCK)
+            fcntl.fcntl(own, _F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(own, fcntl.F_SETOWN, os.getpid())
+            fcntl.fcntl(own, fcntl.F_SETFL, os.O_ASYNC)
+            watch(0)
+            return
+    start_new_thread(watch, (None,))

@@ -89,6 +89,10 @@ class EngineBackend(Engine):
         self.abandon()
         self.join()
 
+    def end(self) -> None:
+        super().end()
+        self.processes = []  # each holds descriptors, and only a full collection frees this object
+
     def join(self) -> None:
         if self.thread is not threading.current_thread():
             self.thread.join()
