@@ -330,7 +330,55 @@ def a_port_starts_no_cluster_and_leaves_nothing():
     look()
 
 
+def a_worker_takes_two_descriptors_as_in_the_standard():
+    context = mp.get_context("fork")  # the cheapest for many workers
+    resource.setrlimit(resource.RLIMIT_NOFILE, (110, 110))
+    with context.Pool(40) as pool:
+        assert pool.map(abs, range(100)) == list(range(100))
+    del pool
+    with ProcessPoolExecutor(40, context) as executor:
+        assert list(executor.map(abs, range(100))) == list(range(100))
+
+
+def an_ended_pool_needs_no_collection_to_close_its_descriptors():
+    gc.disable()
+    counts = []
+    for is_joined in False, False, True:
+        with mp.Pool(2) as pool:
+            pool.map(abs, range(9))
+            if is_joined:
+                pool.close()
+                pool.join()
+        del pool
+        counts.append(len(os.listdir("/dev/fd")))
+    assert len(set(counts)) == 1, counts
+
+
+def get_context_can_replace_the_standard_function():
+    multiprocessing.get_context = mp.get_context
+    with multiprocessing.get_context(sys.argv[1]).Pool(1) as pool:
+        assert isinstance(pool, mp.pool.Pool)
+        assert pool.apply(abs, [-1]) == 1
+
+
+def replace_the_pickler():
+    import cloudpickle
+
+    mp.reduction.ForkingPickler.dumps = classmethod(lambda _, value, protocol=None: cloudpickle.dumps(value))
+    mp.reduction.ForkingPickler.loads = staticmethod(cloudpickle.loads)
+
+
+def a_replaced_pickler_is_used():
+    replace_the_pickler()
+    with mp.Pool(1, replace_the_pickler) as pool, ProcessPoolExecutor(1, None, replace_the_pickler) as executor:
+        assert pool.apply(lambda: lambda: 1)() == executor.submit(lambda: lambda: 1).result()() == 1
+
+
 PROGRAMS = [
+    a_worker_takes_two_descriptors_as_in_the_standard,
+    an_ended_pool_needs_no_collection_to_close_its_descriptors,
+    get_context_can_replace_the_standard_function,
+    a_replaced_pickler_is_used,
     a_death_is_noticed_while_the_workers_fork_lives_on,
     a_death_costs_only_its_own_call,
     buffersize_bounds_what_imap_reads_ahead,

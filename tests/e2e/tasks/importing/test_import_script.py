@@ -90,6 +90,7 @@ def test_program_prints_what_it_prints_with_concurrent_futures(tmp_path, name, m
         "a_call_runs_in_a_child_of_its_submitters_span-fork",
         "large_values_travel_when_no_file_can_hold_them-fork",
         "a_port_starts_no_cluster_and_leaves_nothing-fork",
+        "an_ended_pool_needs_no_collection_to_close_its_descriptors-fork",
     ]
 )
 @all_methods
