@@ -30,7 +30,7 @@ shielded call.
 A finalizer, and an exception that another thread sends, cannot be deferred. `Channel` deals with both.
 
 What a program can rely on. During a blocking call of the client, a handler runs while the call waits, while it runs the
-program's code, or when it returns. The handler may be up to 10 ms late, or rarely `SIGNAL_CHECK_S`. The program's code
+program's code, or when it returns. The handler may be up to 10 ms late, or rarely a second. The program's code
 includes its callbacks and iterators, the pickling of arguments and the unpickling of results.
   * A signal or log handler may call the client. If the handler's call would have to wait for the interrupted call,
     because both use the same lock, reader or group, it raises Conflict.
@@ -79,6 +79,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 from zcluster.errors import Conflict
 from zcluster.host.guest import modules
 from zcluster.host.guest.leaving import after_last_client
+from zcluster.host.guest.signals import wait_checking_signals
 from zcluster.host.platform.clock import monotonic
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -90,8 +91,6 @@ IMPATIENT_S: Final = 1.0
 That can happen during a `__reduce__` that never returns, for example.
 """
 
-SIGNAL_CHECK_S: Final = 1.0
-"""The longest uninterrupted sleep in `wait_checking_signals`."""
 
 _loaded_modules: Final = sys.modules
 _set_handler: Final = _signal.signal
@@ -264,23 +263,6 @@ def sleep_until_signal[T](sleep: Callable[..., T], *args: Any) -> T:
     if _deferred and _waiting_signals():
         raise SignalArrived
     return sleep(*args)
-
-
-def wait_checking_signals(wait: Callable[[float | None], bool], seconds: float | None) -> bool:
-    """Return `wait(seconds)`, for a function like `Event.wait`. The main thread waits in several short calls.
-
-    A signal does not wake the main thread if it arrives just before the thread blocks, or if another thread receives
-    it. Python then runs the handler only after the wait, which may never end.
-    """
-    if threading.get_ident() != threading.main_thread().ident:
-        return wait(seconds)
-    give_up = None if seconds is None else monotonic() + seconds
-    while seconds is None or seconds > SIGNAL_CHECK_S:
-        if wait(SIGNAL_CHECK_S):
-            return True
-        if give_up is not None:
-            seconds = max(0.0, give_up - monotonic())
-    return wait(seconds)
 
 
 def is_asked_to_stop() -> bool:

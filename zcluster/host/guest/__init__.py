@@ -4,6 +4,7 @@
     unfaked    the real `os`, `fcntl` and `open`, for descriptors and for a cluster's files
     modules    keeping each module of zcluster loaded once, when a test resets `sys.modules`
     threads    background threads that outlive an exception
+    signals    waiting in the main thread without missing a signal
     leaving    what happens when the last client closes
     children   what a pool needs if `multiprocessing` starts its workers
 

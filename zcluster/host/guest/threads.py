@@ -15,7 +15,8 @@ Single features start these daemon threads in a program:
     zcluster-end-actor       while an actor ends
     zcluster-close           to close a client that was dropped
     zcluster-executor        to close an executor that was dropped, or to end the calls of a broken one
-    zcluster-spawner         while a port, or a pool with `import_script=True`, has processes
+    zcluster-spawner         while a pool with `import_script=True` has processes
+    zcluster-pool            while a port is open. Any `Pool` adds zcluster-pool-input and -results when it needs them
     zcluster-services        until no service has been called for a while
     zcluster-waiting-calls   likewise
     zcluster-error-log       in a replica, for ten seconds after an error

@@ -14,6 +14,7 @@ from functools import partial
 from itertools import batched
 
 from zcluster.base.text.notices import notify
+from zcluster.host.guest.signals import join_checking_signals
 from zcluster.multiprocessing._pool.line import Line
 
 TYPE_CHECKING = False
@@ -230,6 +231,5 @@ class Feeder:
         self.is_joined = True
         self.wake()
         self._line.join(INPUT_END_S if self.is_stopped else None)
-        for thread in self._bounded - {threading.current_thread()}:
-            if thread.ident is not None:
-                thread.join(INPUT_END_S)
+        for thread in self._bounded.copy():
+            join_checking_signals(thread, INPUT_END_S)

@@ -5,6 +5,8 @@ import threading
 from collections import deque
 from collections.abc import Callable
 
+from zcluster.host.guest.signals import join_checking_signals
+
 
 class Line:
     """The thread starts with the first job.
@@ -41,5 +43,4 @@ class Line:
     def join(self, timeout: float | None = None) -> None:
         """Wait until the jobs are done and the thread has ended, unless this is that thread."""
         self.end()
-        if self.thread.ident is not None and self.thread is not threading.current_thread():
-            self.thread.join(timeout)
+        join_checking_signals(self.thread, timeout)

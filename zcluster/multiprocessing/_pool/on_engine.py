@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from contextlib import suppress
 from multiprocessing import pool as standard
 
@@ -10,6 +9,7 @@ from zcluster.base.text.notices import notify
 from zcluster.direct import wire
 from zcluster.direct.engine import Engine
 from zcluster.host.guest import children
+from zcluster.host.guest.signals import join_checking_signals
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -94,8 +94,7 @@ class EngineBackend(Engine):
         self.processes = []  # each holds descriptors, and only a full collection frees this object
 
     def join(self) -> None:
-        if self.thread is not threading.current_thread():
-            self.thread.join()
+        join_checking_signals(self.thread)
 
     def finish(self, outcomes: list[Outcome]) -> None:
         run: list[tuple[bool, Any]] = []  # of consecutive calls of one receiver

@@ -20,10 +20,10 @@ from operator import index
 from typing import TYPE_CHECKING, Any, Final
 
 from zcluster.base.text.notices import notify
-from zcluster.client.shield import wait_checking_signals
 from zcluster.errors import Conflict, InitializerFailed, NotSupported
 from zcluster.executor import _make_program, _open_pool
 from zcluster.host.guest import leaving
+from zcluster.host.guest.signals import wait_checking_signals
 from zcluster.host.platform import peers
 from zcluster.multiprocessing._pool import Pool
 from zcluster.multiprocessing._pool.private import take_cluster

@@ -9,10 +9,12 @@ import multiprocessing.pool
 import queue
 import sys
 import threading
+from contextlib import suppress
 from functools import partial
 
 from zcluster.base.text.notices import notify
 from zcluster.direct.wire import current_carrier
+from zcluster.host.guest.signals import wait_checking_signals
 from zcluster.multiprocessing._pool.line import Line
 
 TYPE_CHECKING = False
@@ -128,7 +130,7 @@ class CallResult(Receiver, multiprocessing.pool.AsyncResult["Any"]):
             is_brief = timeout is not None or self._has_callback  # only an outcome's arrival can end `attend`
             pool._feeder.backend.attend(lambda: is_brief or bool(self._callbacks.jobs) or self._is_ready)
         if not self._is_ready:
-            self._event.wait(timeout)
+            wait_checking_signals(self._event.wait, timeout)
 
 
 class ChunkResults(CallResult, multiprocessing.pool.MapResult["Any"]):
@@ -210,11 +212,19 @@ class ResultIterator(Receiver, _StandardIterator):
     def __iter__(self) -> Self:
         return self
 
+    def _take(self, taken: list[Outcome | None], timeout: float | None) -> bool:
+        with suppress(queue.Empty):
+            taken.append(self._due.get(True, timeout and max(0, timeout)))
+        return bool(taken)
+
     def next(self, timeout: float | None = None) -> Any:
         try:
-            outcome = self._due.get(True, timeout and max(0, timeout))
+            outcome = self._due.get_nowait()
         except queue.Empty:
-            raise multiprocessing.TimeoutError from None
+            taken: list[Outcome | None] = []
+            if not wait_checking_signals(partial(self._take, taken), timeout):
+                raise multiprocessing.TimeoutError from None
+            outcome = taken[0]
         if outcome is None:
             self._due.put(None)  # for the next consumer
             raise StopIteration
