@@ -98,7 +98,9 @@ def test_seeds_with_the_loops_of_a_pool_keep_every_promise():
 
 @apart
 def test_seeds_with_loops_of_apply_async_keep_every_promise():
-    run_loans(BurstScenario, 60, "a call waits for an earlier one")
+    first = (SEED - 1) * 1_000_000
+    paths = {path for seed in range(first, first + deep(30)) for path in BurstScenario(seed).run()}
+    assert "a call waits for an earlier one" in paths
 
 
 @apart
