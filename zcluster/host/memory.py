@@ -2,6 +2,7 @@
 
 import os
 from _thread import allocate_lock
+from importlib import import_module
 
 REORDERS_STORES = os.uname().machine not in ("x86_64", "amd64", "i686")
 """Whether another processor may see this one's writes out of order, unless there is a `fence` between them."""
@@ -21,11 +22,10 @@ def new_file() -> int:
     try:
         if hasattr(os, "memfd_create"):
             return os.memfd_create("zcluster")
-        import ctypes  # conda's Python lacks the function
-
-        if (file := int(ctypes.CDLL(None).memfd_create(b"zcluster", 1))) >= 0:  # 1 is MFD_CLOEXEC
+        create = import_module("ctypes").pythonapi.memfd_create  # conda's Python lacks it. This finds the C library's
+        if (file := int(create(b"zcluster", 1))) >= 0:  # 1 is MFD_CLOEXEC
             return file
-    except AttributeError, OSError:  # macOS, or a sandbox
+    except AttributeError, ImportError, OSError:  # macOS, or a sandbox
         pass
     import tempfile
 
