@@ -61,7 +61,11 @@ class EngineBackend(Engine):
     def send(
         self, receiver: Receiver, index: int, function: Callable[..., Any], args: Any, keywords: Any, named: Any = None
     ) -> None:
-        call = self.pack(receiver, index, function, args, keywords, receiver.carrier, named)
+        try:
+            call = self.pack(receiver, index, function, args, keywords, receiver.carrier, named)
+        except BaseException:  # from a signal handler. If this is a chunk, the input thread sends it again
+            vars(receiver)["sent"] = index
+            raise
         if isinstance(call, BaseException):
             receiver.receive(index, [(False, call)])
             return
