@@ -343,10 +343,10 @@ def record_ends(source: FileRange, table: Table, step: int) -> Iterator[int]:
     """
     size = source.file.size
     delimiter = re.escape(table.dialect.delimiter.encode())
-    # As in `csv`, a quote opens only at the start of a field. Python before 3.11.5 mishandles possessive groups.
-    quoted_field = rb'(?<![^\r\n%b])"[^"]*+"(?:"[^"]*+")*(?!")' % delimiter
+    # As in `csv`, a quote opens only at the start of a field.
+    quoted_field = rb'(?<![^\r\n%b])"[^"]*+"(?:"[^"]*+")*+(?!")' % delimiter
     ordinary_quote = rb'(?<=[^\r\n%b])"' % delimiter
-    closed = re.compile(rb'(?>[^"]*+(?:(?:%b|%b)[^"]*+)*)' % (quoted_field, ordinary_quote))
+    closed = re.compile(rb'[^"]*+(?:(?:%b|%b)[^"]*+)*+' % (quoted_field, ordinary_quote))
 
     def follow_quotes(lines: bytes, begins_in_quotes: bool) -> bool:
         """Return whether these lines, which have no comments, end inside a quoted field."""

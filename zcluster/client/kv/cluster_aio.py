@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from threading import get_ident
 from typing import Any, Final, TypeVar
 
 from zcluster.base import wire
@@ -146,17 +145,9 @@ class AsyncClusterBackend(BaseClusterBackend, AsyncBackend):
         This also drops the connections of closed loops.
         """
         fence.recheck(self.spec.directory)
-        latest = self._latest
-        if (
-            latest is not None
-            and not latest.closed
-            and latest.forks == liveness.forks
-            # In Python 3.11 `get_running_loop` makes a system call that costs a tenth of a put. So first compare the
-            # loop's own thread id.
-            and (getattr(latest.loop, "_thread_id", None) == get_ident() or latest.loop is _running_loop())
-        ):
+        latest, loop = self._latest, _running_loop()
+        if latest is not None and not latest.closed and latest.forks == liveness.forks and latest.loop is loop:
             return latest
-        loop = _running_loop()
         if self._closed:
             raise Closed(CLOSED)
         for key, other in tuple(self._connections.items()):
