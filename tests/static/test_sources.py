@@ -39,6 +39,7 @@ def test_sockets_are_made_in_one_place() -> None:
         "system/ports.py",
         "admin/deploying/shared_descriptors.py",
         "host/platform/peers.py",
+        "multiprocessing/_direct/worker.py",
         "tasks/worker/runner.py",
         "tasks/worker/runner_process.py",
     }  # not ZeroMQ's
@@ -65,6 +66,7 @@ def test_sockets_are_made_in_one_place() -> None:
     carriers |= {"tasks/worker/runner.py", "tasks/worker/startup.py"}
     carriers |= {"tasks/shipping/calls.py"}  # the pool's types
     carriers |= {"executor.py", "tasks/worker/spawned.py", "tasks/worker/spawner.py"}  # `import_script`
+    carriers |= {"host/guest/modules.py"}  # whether there is a script to import
     users = {name for name in users if not name.startswith(("multiprocessing/", "futures/"))}
     observer = "adapters/dask.py"  # it only asks whether this process is a starting worker
     assert users == {"sim/prove.py", "bench/processes.py", "admin/deploying/job_program.py", observer, *carriers}

@@ -16,8 +16,8 @@ from concurrent.futures.process import BrokenProcessPool
 from contextlib import suppress
 from functools import partial
 
-from zcluster.direct import wire
-from zcluster.direct.engine import Engine
+from zcluster.multiprocessing._direct import wire
+from zcluster.multiprocessing._direct.engine import Engine
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from multiprocessing.process import BaseProcess
     from typing import Any
 
-    from zcluster.direct.engine import Call, Outcome, Place
-    from zcluster.direct.worker import Setup
+    from zcluster.multiprocessing._direct.engine import Call, Outcome, Place
+    from zcluster.multiprocessing._direct.worker import Setup
 
 WINDOW_MAX = 1024
 PICKLED_BYTES_MAX = 128 << 20
@@ -44,6 +44,7 @@ class EngineExecutor(Engine):
     """
 
     is_executor = True
+    wrap_error = vars(standard)["_ExceptionWithTraceback"]
 
     def __init__(self, count: int, context: Any, setup: Setup) -> None:
         super().__init__(count, context.Process, setup)

@@ -21,18 +21,6 @@ _BY_NAME_ONLY = (
 _F_SETSIG = 10
 
 
-def has_script() -> bool:
-    """Return whether `__main__` has a file or a module name. A notebook, a prompt and `python -c` have neither."""
-    from multiprocessing import current_process
-
-    if hasattr(current_process(), "_inheriting"):  # this new process is still importing the script
-        return True
-    main = sys.modules["__main__"]
-    if (name := getattr(getattr(main, "__spec__", None), "name", None)) is not None:
-        return not (hasattr(sys, "ps1") and name.endswith(".__main__"))  # some prompts run as a package's `__main__`
-    return os.path.basename(getattr(main, "__file__", None) or "<stdin>") != "<stdin>"
-
-
 def name_the_remedy(error: BaseException | None) -> None:
     """Add a note to pickle's error for a lambda or a local definition. Its type and text stay the standard ones."""
     if error is not None and ("<lambda>" in str(error) or "<locals>" in str(error)):

@@ -13,6 +13,7 @@ The import hook of `release.moved` calls `find_spec`.
 from __future__ import annotations
 
 import atexit
+import os
 import sys
 from _thread import get_ident
 from importlib.machinery import ModuleSpec
@@ -55,6 +56,18 @@ def restore() -> None:
             fakes.replace_old_fakes(module)
     last_own = next(name for name in reversed(list(sys.modules)) if name in _kept and _is_own(name))
     _set_newest(last_own)
+
+
+def has_script() -> bool:
+    """Return whether `__main__` has a file or a module name. A notebook, a prompt and `python -c` have neither."""
+    from multiprocessing import current_process
+
+    if hasattr(current_process(), "_inheriting"):  # this new process is still importing the script
+        return True
+    main = sys.modules["__main__"]
+    if (name := getattr(getattr(main, "__spec__", None), "name", None)) is not None:
+        return not (hasattr(sys, "ps1") and name.endswith(".__main__"))  # some prompts run as a package's `__main__`
+    return os.path.basename(getattr(main, "__file__", None) or "<stdin>") != "<stdin>"
 
 
 def forget_unfinished() -> None:

@@ -28,7 +28,7 @@ from multiprocessing.process import BaseProcess
 from operator import index
 
 from zcluster.base.text.notices import notify
-from zcluster.host.guest.children import has_script
+from zcluster.host.guest.modules import has_script
 from zcluster.multiprocessing._pool.feeding import Feeder
 from zcluster.multiprocessing._pool.results import Callbacks, CallResult, ChunkResults, ResultIterator
 

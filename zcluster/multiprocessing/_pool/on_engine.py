@@ -6,10 +6,10 @@ from contextlib import suppress
 from multiprocessing import pool as standard
 
 from zcluster.base.text.notices import notify
-from zcluster.direct import wire
-from zcluster.direct.engine import Engine
 from zcluster.host.guest import children
 from zcluster.host.guest.signals import join_checking_signals
+from zcluster.multiprocessing._direct import wire
+from zcluster.multiprocessing._direct.engine import Engine
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from multiprocessing.process import BaseProcess
     from typing import Any
 
-    from zcluster.direct.engine import Call, Outcome, Place
-    from zcluster.direct.worker import Setup
+    from zcluster.multiprocessing._direct.engine import Call, Outcome, Place
+    from zcluster.multiprocessing._direct.worker import Setup
     from zcluster.multiprocessing._pool.results import Receiver
 
 EXPORT_S = 2.0

@@ -1,7 +1,6 @@
 """A pool on the cluster, connection and program of an `Executor`: its workers, from their start to their release.
 
 The task client is slow to import, so it and `sending` are imported while the first private cluster starts.
-`zcluster.Pool` is taken from here, so that the exit handlers that the program registers afterwards can use a pool.
 """
 
 from __future__ import annotations
@@ -25,7 +24,6 @@ from zcluster.executor import _make_program, _open_pool
 from zcluster.host.guest import leaving
 from zcluster.host.guest.signals import wait_checking_signals
 from zcluster.host.platform import peers
-from zcluster.multiprocessing._pool import Pool
 from zcluster.multiprocessing._pool.private import take_cluster
 from zcluster.tasks.worker import startup
 
@@ -34,8 +32,6 @@ if TYPE_CHECKING:
     from zcluster.tasks.client.cluster import ClusterTaskBackend
     from zcluster.tasks.shipping.basic import BasicProgram
     from zcluster.tasks.worker.spawner import Spawner
-
-__all__ = ["ExecutorBackend", "Pool"]
 
 LEAVING_S: Final = 0.1
 """How long a new pool waits for the private cluster of a pool that is ending."""

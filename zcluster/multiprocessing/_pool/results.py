@@ -13,8 +13,8 @@ from contextlib import suppress
 from functools import partial
 
 from zcluster.base.text.notices import notify
-from zcluster.direct.wire import current_carrier
 from zcluster.host.guest.signals import wait_checking_signals
+from zcluster.multiprocessing._direct.wire import current_carrier
 from zcluster.multiprocessing._pool.line import Line
 
 TYPE_CHECKING = False

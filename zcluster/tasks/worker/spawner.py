@@ -32,7 +32,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from importlib import import_module
-from multiprocessing import forkserver, reduction
+from multiprocessing import reduction
 from operator import getitem, methodcaller
 from signal import SIGKILL
 from typing import Any, Final
@@ -49,7 +49,7 @@ from zcluster.tasks import interrupt
 from zcluster.tasks.running import worker_of
 from zcluster.tasks.shipping.importing import ImportingProgram
 from zcluster.tasks.shipping.pickling.plain import Evaluated
-from zcluster.tasks.worker import runner, runner_start, spawned, zygote
+from zcluster.tasks.worker import runner, runner_start, spawned, startup, zygote
 from zcluster.tasks.worker.runner_process import describe_exit
 from zcluster.transport import liveness
 from zcluster.transport.marks import own_id
@@ -186,14 +186,6 @@ def _close_inherited() -> None:
 
 
 liveness.after_fork(_close_inherited)
-
-
-def _preload_in_fork_server() -> None:
-    """Add `spawned` to the end of the standard fork server's preloads. This has no effect on a running server."""
-    server = vars(forkserver)["_forkserver"]
-    if spawned.__name__ not in server._preload_modules:
-        # `set_forkserver_preload` would also reset the program's `on_error`.
-        server._preload_modules = [*server._preload_modules, spawned.__name__]
 
 
 class Spawner(zygote.Forker):
@@ -350,7 +342,7 @@ class Spawner(zygote.Forker):
     def _start_child(self, worker: str) -> _Child:
         try:
             if self._has_fork_server:
-                _preload_in_fork_server()
+                startup.preload_in_fork_server(spawned.__name__)
             post = spawned.Post(worker, self._environment, self._tasks_max, own_id())
             child = self._new_child(self._initializer, post)
         except EOFError, ConnectionError:

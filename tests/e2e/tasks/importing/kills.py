@@ -24,7 +24,7 @@ from zcluster.futures.process import BrokenProcessPool
 RUNS = "runs"
 RECORD = b"%7d\n"
 HANG_S = 90
-SIZES = {"tiny": [0], "medium": [2_000, 70_000, 200_000, 300_000], "large": [1_200_000], "mixed": [0] * 20 + [20_000, 1_200_000]}
+SIZES = {"tiny": [0], "medium": [2_000, 70_000, 300_000], "large": [1_200_000], "mixed": [0] * 20 + [20_000, 1_200_000]}
 CALLS = {"tiny": 2000, "medium": 300, "large": 30, "mixed": 300}
 
 

@@ -5,24 +5,23 @@ Other threads only append to `waiting`, start a worker in an empty place, set a 
 
 from __future__ import annotations
 
-import _socket
 import marshal
 import mmap
 import os
 import select
 import signal
+import socket
 import threading
-import traceback
 from array import array
 from collections import deque
 from contextlib import suppress
 from multiprocessing.connection import Connection
 from pickle import loads
 
-from zcluster.direct import wire, worker
-from zcluster.direct.wire import BLOCK_BYTES, END, INLINE_BYTES, OUTCOME, RING_BYTES, TAKEN, ValueFile
 from zcluster.host.guest.signals import now
 from zcluster.host.memory import fence, new_file
+from zcluster.multiprocessing._direct import wire, worker
+from zcluster.multiprocessing._direct.wire import BLOCK_BYTES, END, INLINE_BYTES, OUTCOME, RING_BYTES, TAKEN, ValueFile
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -61,11 +60,19 @@ def _new_pipe() -> tuple[Connection[Any, Any], Connection[Any, Any]]:
     return Connection(reader), Connection(writer)
 
 
-def _is_interruption(error: BaseException) -> bool:
-    """Return whether a signal has caused this error, which then belongs to the caller and not to the call."""
-    handlers = {getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()}
-    is_handlers = any(frame.f_code in handlers for frame, _ in traceback.walk_tb(error.__traceback__))
-    return is_handlers or isinstance(error, KeyboardInterrupt)
+def _is_interruption(error: BaseException, repeat: Callable[[], object]) -> bool:
+    """Return whether a signal's handler has raised this error, which then belongs to the caller and not to the call."""
+    if threading.current_thread() is not threading.main_thread():
+        return False
+    if isinstance(error, KeyboardInterrupt):
+        return True
+    handlers = map(signal.getsignal, signal.valid_signals())
+    if not any(callable(one) and one is not signal.default_int_handler for one in handlers):
+        return False
+    with suppress(type(error)):  # the pickler's own error comes again
+        repeat()
+        return True
+    return False
 
 
 class Place:
@@ -99,6 +106,7 @@ class Engine:
     """
 
     is_executor = False
+    wrap_error: worker.WrapError | None = None
     window = window_min = 4096
 
     def __init__(self, count: int, new_process: Callable[..., BaseProcess], setup: worker.Setup) -> None:
@@ -114,10 +122,10 @@ class Engine:
         # The calls in each block, and last those in files. A slow call can hold a block in each worker.
         self._users = [0] * (2 * count + 4 + 1)
         self._block = self._block_used = 0
-        self._channel, self._far_end = _socket.socketpair()
+        self._channel, self._far_end = socket.socketpair()
         for end in self._channel, self._far_end:
             end.setblocking(False)
-        self._far_end.setsockopt(_socket.SOL_SOCKET, _socket.SO_SNDBUF, 32 << 10)  # limits the descriptors in flight
+        self._far_end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 32 << 10)  # limits the descriptors in flight
         self._closing = threading.RLock()
         far_alarm, self._alarm = _new_pipe()
         os.set_blocking(self._alarm.fileno(), False)
@@ -144,7 +152,7 @@ class Engine:
         try:
             return target, index, wire.dump_call(function, args, keywords), (function, args, keywords)
         except BaseException as error:
-            if threading.current_thread() is threading.main_thread() and _is_interruption(error):
+            if _is_interruption(error, lambda: wire.dump_call(function, args, keywords)):
                 raise
             return error
 
@@ -178,7 +186,7 @@ class Engine:
         """Start a process. Once the engine's thread runs, another thread must call `wake` afterwards."""
         assert place.process is None
         place.cells[wire.PHASE] = wire.STARTING
-        arguments = self._files, place.number, self.is_executor, self._setup
+        arguments = self._files, place.number, self.wrap_error, self._setup
         process = self._new_process(target=worker.main, args=arguments)
         process.start()
         place.process = process
@@ -213,7 +221,7 @@ class Engine:
                 continue
             self.fill()
             if self.is_closed and not (self.waiting or self.flying or self._is_ending or self._started):
-                self._dismiss(_socket.SHUT_WR)
+                self._dismiss(socket.SHUT_WR)
             if self._is_ending and not self._watched:
                 return
             is_busy = bool(self.flying or self._is_ending)
@@ -250,7 +258,7 @@ class Engine:
         for process in processes:
             with suppress(ValueError):  # the program has closed it
                 process.terminate()
-        self._dismiss(_socket.SHUT_RDWR)
+        self._dismiss(socket.SHUT_RDWR)
         for process in processes:
             with suppress(ValueError):
                 process.join()

@@ -6,21 +6,31 @@ worker holds a call without the program's knowing which. An outcome in the ring 
 
 from __future__ import annotations
 
-import _socket
 import marshal
 import mmap
 import os
 import select
+import socket
 import sys
 from functools import partial
 from importlib import import_module
 from pickle import loads
 
-from zcluster.direct import wire
-from zcluster.direct.wire import END, INLINE_BYTES, OUTCOME, PHASE, RING_BYTES, TAKEN, TICKET, WHERE, ValueFile
-from zcluster.host.guest import children
+from zcluster.host.guest import children, modules
 from zcluster.host.guest.signals import now
 from zcluster.host.memory import REORDERS_STORES, fence
+from zcluster.multiprocessing._direct import wire
+from zcluster.multiprocessing._direct.wire import (
+    END,
+    INLINE_BYTES,
+    OUTCOME,
+    PHASE,
+    RING_BYTES,
+    TAKEN,
+    TICKET,
+    WHERE,
+    ValueFile,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -30,6 +40,8 @@ if TYPE_CHECKING:
 
     Setup = tuple[Callable[..., object] | None, Any, int | None]
     """The initializer, its arguments, and the number of calls after which a worker is replaced."""
+    WrapError = Callable[[BaseException, Any], object]
+    """Joins an error and its traceback for an executor. With None, a worker follows the rules of a `Pool`."""
 
 number: int | None = None
 """In a worker, its place in the pool, from 0."""
@@ -37,15 +49,14 @@ _is_fork: list[None] = []
 """Not empty in a process that the worker's calls or initializer have forked."""
 
 
-def main(files: Sequence[Connection[Any, Any]], place: int, is_executor: bool, setup: Setup) -> None:
+def main(files: Sequence[Connection[Any, Any]], place: int, wrap_error: WrapError | None, setup: Setup) -> None:
     """Be a worker. `files` are the socket, the pipe that wakes an idle worker, the shared memory and the lifeline."""
     global number
     number = place
     _is_fork.clear()
     os.register_at_fork(after_in_child=partial(_is_fork.append, None))
     children.stop_other_greenlets()
-    if sys.modules["_frozen_importlib"]._module_locks:  # this is a fork, and a thread was importing
-        import_module("zcluster.host.guest.modules").forget_unfinished()
+    modules.forget_unfinished()
     for file in files:
         os.set_inheritable(file.fileno(), False)
     children.die_at_hang_up(files[3].fileno())
@@ -54,17 +65,17 @@ def main(files: Sequence[Connection[Any, Any]], place: int, is_executor: bool, s
         if initializer is not None:
             initializer(*initargs)
     except BaseException:
-        if not is_executor:
+        if wrap_error is None:
             raise
-        import_module("concurrent.futures._base").LOGGER.critical("Exception in initializer:", exc_info=True)
+        import_module("logging").getLogger("concurrent.futures").critical("Exception in initializer:", exc_info=True)
         return
     _flush_streams()
     if _is_fork:
         return
-    channel = _socket.socket(fileno=files[0].fileno())
+    channel = socket.socket(fileno=files[0].fileno())
     channel.setblocking(False)
     try:
-        _CallLoop(channel, files, place, is_executor).serve(calls_max or -1)
+        _CallLoop(channel, files, place, wrap_error).serve(calls_max or -1)
     except BrokenPipeError:  # the pool was terminated, and SIGTERM has not ended this process
         pass
     finally:
@@ -84,10 +95,10 @@ def _flush_streams() -> None:
 
 class _CallLoop:
     def __init__(
-        self, channel: _socket.socket, files: Sequence[Connection[Any, Any]], place: int, is_executor: bool
+        self, channel: socket.socket, files: Sequence[Connection[Any, Any]], place: int, wrap_error: WrapError | None
     ) -> None:
-        self._place, self._is_executor = place, is_executor
-        self._caught = BaseException if is_executor else Exception
+        self._place, self._wrap_error, self._is_executor = place, wrap_error, wrap_error is not None
+        self._caught = BaseException if self._is_executor else Exception
         self._channel = channel
         self._alarm = files[1].fileno()
         self._memory = mmap.mmap(files[2].fileno(), 0, trackfd=False)
@@ -146,9 +157,8 @@ class _CallLoop:
             return False, wire.dump(import_module("multiprocessing.pool").MaybeEncodingError(error, value))
 
     def _with_traceback(self, error: BaseException) -> Any:
-        if self._is_executor:
-            return import_module("concurrent.futures.process")._ExceptionWithTraceback(error, error.__traceback__)
-        return import_module("multiprocessing.pool").ExceptionWithTraceback(error, error.__traceback__)
+        wrap = self._wrap_error or import_module("multiprocessing.pool").ExceptionWithTraceback
+        return wrap(error, error.__traceback__)
 
     def _publish(self, is_success: bool, data: bytes | ValueFile) -> None:
         """Write an outcome to the ring. If it is large, or the ring is full, send it in a file."""

@@ -13,12 +13,12 @@ cleaning up after a crash.
 
 from __future__ import annotations
 
-import _socket  # gevent does not replace it
 import io
 import marshal
 import mmap
 import os
 import pickle
+import socket
 import sys
 import threading
 from array import array
@@ -52,9 +52,9 @@ HOLD_S = 0.002
 TOKEN_BYTES = 16
 OUTCOME = Struct("qq")
 BELL = Struct("qqq")
-ONE_FILE = _socket.CMSG_SPACE(4)
-RECEIVING: int = getattr(_socket, "MSG_CMSG_CLOEXEC", 0)
-_SENDING: int = getattr(_socket, "MSG_NOSIGNAL", 0)
+ONE_FILE = socket.CMSG_SPACE(4)
+RECEIVING: int = getattr(socket, "MSG_CMSG_CLOEXEC", 0)
+_SENDING: int = getattr(socket, "MSG_NOSIGNAL", 0)
 PICKLE_START = pickle.PROTO[0]
 """The first byte of a pickle, and of nothing that is marshalled."""
 NUMBERS = frozenset({int, float, bool, type(None)})
@@ -68,9 +68,9 @@ def split_page(memory: mmap.mmap, place: int) -> tuple[memoryview, memoryview]:
     return page[:-RING_BYTES].cast("q"), page[-RING_BYTES:]
 
 
-def send(channel: _socket.socket, data: bytes, file: ValueFile | None = None) -> None:
+def send(channel: socket.socket, data: bytes, file: ValueFile | None = None) -> None:
     """Send all of at most 2,048 bytes, or raise BlockingIOError. No kernel splits so short a write to a socket."""
-    rights = [] if file is None else [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, array("i", [file.fileno()]))]
+    rights = [] if file is None else [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array("i", [file.fileno()]))]
     sent = channel.sendmsg([data], rights, _SENDING)
     assert sent == len(data)
 
