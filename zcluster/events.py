@@ -13,8 +13,6 @@ loses only that event.
 `cli.observe.events.SENTENCES` declares each event, and turns it into a sentence.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -3,8 +3,6 @@
 They are defined separately because every process imports `zcluster.errors`, and `concurrent.futures` is slow to import.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import BrokenExecutor
 
 from zcluster.errors import Error

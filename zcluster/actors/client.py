@@ -1,7 +1,5 @@
 """The facades `client.actors` and `client.aio.actors`."""
 
-from __future__ import annotations
-
 import builtins
 from collections.abc import Callable
 from typing import Any, Final, TypeVar

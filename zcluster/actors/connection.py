@@ -20,8 +20,6 @@ Neither side ever blocks in a write, so two full socket buffers cannot deadlock.
 `Channel`: a waiting thread does the I/O, or else the channel's background thread, also while a method runs.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import weakref

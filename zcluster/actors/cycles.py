@@ -9,8 +9,6 @@ node is *stuck* if one of its waits has only stuck targets. Of the nodes on a cy
 rank gives way. All processes compute the same choice, so one error is enough to end a cycle.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The handle through which a program calls an actor's methods."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from functools import partialmethod, singledispatchmethod

@@ -11,8 +11,6 @@ The creator of an actor that a task creates is the program that submitted the ta
 Copies of a handle are not counted: once one exists, the actor lasts as long as its creator.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import threading

@@ -9,8 +9,6 @@ All threads of a process share the link, and calls leave it in the order of thei
 all links and is taken before a future's condition.
 """
 
-from __future__ import annotations
-
 import atexit
 import itertools
 import sys

@@ -6,8 +6,6 @@ receiver: a function of a script takes along copies of the globals that it reads
 by a receiver that does not have it yet.
 """
 
-from __future__ import annotations
-
 import builtins
 import marshal
 import pickle

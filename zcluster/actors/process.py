@@ -1,7 +1,5 @@
 """The one task of an actor's runner: construct the actor and run its calls. See `tasks.actor_hosting.worker`."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import io

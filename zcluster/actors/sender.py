@@ -1,7 +1,5 @@
 """The producer's side of a generator, in an actor or a task: send its items, and stay only a little ahead."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import aclosing, closing
 from functools import partial

@@ -4,8 +4,6 @@ Each incarnation stores the source files of its class and of the base classes. A
 their `class` statements with today's. Comments, layout and the rest of the files do not count. Nothing is imported.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 import warnings

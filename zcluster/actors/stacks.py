@@ -9,8 +9,6 @@ tasks, which thus cost a program without actors nothing. `_WAITS` lists these fu
 has lost is reported. Any other way to wait is not seen, and neither is a wait with a short time limit.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import sys

@@ -8,8 +8,6 @@ The router sees only the task, so all task options apply. A run that follows a d
 no item has arrived yet. So no item is ever repeated.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

@@ -1,7 +1,5 @@
 """Report the exceptions of calls whose futures were dropped without a look at them."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from typing import Final

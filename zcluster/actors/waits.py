@@ -1,7 +1,5 @@
 """The waits for calls, room and items that are under way in this process. The waiting code notes them itself."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Final

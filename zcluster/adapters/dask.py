@@ -32,8 +32,6 @@ What a program can notice:
 * There are no actors. Dask's own share a worker's process with tasks, promise no order and have no names.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import multiprocessing

@@ -1,7 +1,5 @@
 """The login and the hosts in the address of etcd or NATS."""
 
-from __future__ import annotations
-
 import re
 
 from zcluster.base.text.addresses import hide_secrets

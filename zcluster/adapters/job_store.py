@@ -6,8 +6,6 @@ one process, so there the store comes with each call. A store is given as a pick
 The store also holds in the job's threads, in `on_start` and during the module's import, but not in a child process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -16,8 +16,6 @@ class attribute only if its value is small and plain. These get no notice:
 * a replaced regular expression, property, static method or class method of the program's own module.
 """
 
-from __future__ import annotations
-
 import abc
 import enum
 import logging

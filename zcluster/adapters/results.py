@@ -19,8 +19,6 @@ A task's result of 1 MiB or more is large, but those of `map` and of actors neve
   raises Closed.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Sequence

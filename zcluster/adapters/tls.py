@@ -1,7 +1,5 @@
 """The files for TLS that the options `ca`, `cert` and `key` of an address name."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Mapping

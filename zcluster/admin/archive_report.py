@@ -3,8 +3,6 @@
 The archiver's last report names an entry, and a replica's log has the time of the first write after it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from contextlib import suppress

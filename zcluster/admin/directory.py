@@ -3,8 +3,6 @@
 This module starts no process; see `access`.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import tempfile

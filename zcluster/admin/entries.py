@@ -5,8 +5,6 @@ how much of it is committed. Raft does not store its commit index (Raft paper, F
 entries that a checkpoint covers, and in Paxos the slots that the node has recorded as chosen.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

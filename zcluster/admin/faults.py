@@ -18,8 +18,6 @@ also gets rules against the next ids, and a new node joins that side instead of 
 Clients still reach every node. `transport.faults` applies the rules to messages, and `status.network` reports them.
 """
 
-from __future__ import annotations
-
 import fcntl
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 TaskCluster() launches the supervisor --> the caller imports its client, and starts its runners --> wait_ready
 """
 
-from __future__ import annotations
-
 import signal
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Start a cluster's HTTP gateway, and wait for it. The supervisor keeps it alive while the setting `gateway` is set."""
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

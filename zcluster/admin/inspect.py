@@ -8,8 +8,6 @@ mark. A replica that is writing a checkpoint then makes no digest, so another ma
 of each stream segment, so each node then checks its own files against its state.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import time

@@ -4,8 +4,6 @@ The proof is a listing, which needs both and writes nothing. The followers must 
 a lock lists keys inside a log entry, and a follower that had to sort them all for it would hold up the next commit.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Final

@@ -4,8 +4,6 @@ Where there is no room for all indexes, those stay at which some log ends or has
 which one changes its term. The newest others fill the remaining room. A column of dots stands for those left out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 Requests to the supervisor are in `Cluster`.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

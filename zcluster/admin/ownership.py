@@ -8,8 +8,6 @@ A pool launches its supervisor before it imports its client. So this module must
 Threads: usable from any thread. One background thread waits for the supervisor, and replaces it if it crashes.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import select

@@ -3,8 +3,6 @@
 An interruption leaves nodes that are paused, killed or cut. `up` copes with any mixture of these.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The decorator `zcluster.consumer`. It only attaches a declaration; `consumer_part` runs the members."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """`Contents`: the jobs, services and consumers that a module declares."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from types import ModuleType
 from typing import Any

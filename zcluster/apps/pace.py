@@ -1,7 +1,5 @@
 """The recent batches of a consumer, summed up in a sentence that explains its lag. Pure."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

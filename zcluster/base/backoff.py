@@ -1,7 +1,5 @@
 """Exponential back-off: the pause before another attempt."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _DOUBLINGS_MAX: Final = 64

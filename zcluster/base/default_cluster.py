@@ -13,8 +13,6 @@ TASK_VARIABLE what it has put into the other two variables, which tells them fro
 Every runner imports this module, so it must not import `config`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

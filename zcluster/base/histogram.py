@@ -1,7 +1,5 @@
 """Durations in fixed buckets: what servers count beside their work, for `zcluster.metrics`."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Any, Final

@@ -13,8 +13,6 @@ A checksum covers no term: two histories may use the same term, and Paxos holds 
 Not here: what a replica does about a difference (`node.histories`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

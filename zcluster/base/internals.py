@@ -9,8 +9,6 @@ which changes only what is shown:
 `bin/docs` reads the same tuple from the source, so it must be a literal.
 """
 
-from __future__ import annotations
-
 from abc import ABCMeta
 
 

@@ -1,7 +1,5 @@
 """The headers `Content-Type` and `Accept` (RFC 9110, sections 8.3 and 12.5.1), and text in a charset. Pure."""
 
-from __future__ import annotations
-
 import encodings
 import re
 from collections.abc import Sequence

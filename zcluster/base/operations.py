@@ -12,8 +12,6 @@ from them which operations need the log, which cluster version they need and how
 The simulator's model and the history checker never read this table, so a wrong row cannot hide from them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 

@@ -8,8 +8,6 @@ A service only says which files exist. The node writes them in the background, c
 peers and deletes them (`node.files`); checkpoints, transfers and backups include them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Annotated, Final, NamedTuple

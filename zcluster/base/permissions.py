@@ -9,8 +9,6 @@ Without a group, every directory has mode 0700. With one, the set-group-id bit g
 `share` gives it the permissions, whatever the umask. So only the command that starts a cluster needs the setting.
 """
 
-from __future__ import annotations
-
 import stat
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@
 that its caller writes differently. Calls of tasks and actors use `shipping.pickling.pickler` instead.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import io

@@ -9,8 +9,6 @@ There are three remedies. Raise a copy of a stored error. Delete the variable in
 has to keep its identity. Or drop the tracebacks, once the exception has been reported for the last time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from zcluster.errors import Error

@@ -1,7 +1,5 @@
 """Reads the signatures and annotations of users' functions and classes."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

@@ -1,7 +1,5 @@
 """The STAGE requests by which `admin.stage` leads a node through a scenario, and the node's answers. Pure."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

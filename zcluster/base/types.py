@@ -4,8 +4,6 @@ Only plain data lives here: no behaviour, no input or output. The structs are im
 garbage collector (`gc=False`: they hold no cycles), so that a log of a million entries costs no collector time.
 """
 
-from __future__ import annotations
-
 from struct import Struct
 from typing import Final
 

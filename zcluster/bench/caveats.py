@@ -1,7 +1,5 @@
 """The conditions that bend a result, each as a sentence. `other_work` adds a busy machine."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final

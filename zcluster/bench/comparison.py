@@ -7,8 +7,6 @@ Two runs are comparable if they differ in at most one setting of the cluster, an
 The module `engines` uses the same functions for the engines that it has just measured.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import product
 from pathlib import Path

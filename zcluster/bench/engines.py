@@ -1,7 +1,5 @@
 """The JSON of `bench kv --engine both`, and the line about its rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from statistics import median
 from typing import Any

@@ -10,8 +10,6 @@ The other nodes notice a kill at once. A paused or isolated leader is only silen
 a heavy one still collects earlier answers after the fault. So the probe has a process and a client of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Iterator

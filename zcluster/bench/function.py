@@ -1,7 +1,5 @@
 """A user's own function as the task of a benchmark, and the plain loop that it is compared with."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import inspect

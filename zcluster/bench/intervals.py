@@ -4,8 +4,6 @@ Noise scales a figure, so the intervals are Student's, on logarithms. A sample i
 requests or seconds of one round are no samples, because they share that cluster's luck.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Sequence

@@ -19,8 +19,6 @@ happens after the warm-up.
 Does not live here: what is asked for (`workload`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import signal

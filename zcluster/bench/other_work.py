@@ -8,8 +8,6 @@ has reaped, so short-lived programs count too. These do not count:
 * Work on processors that the measurement may not use. A process counts by the share of its processors that are ours.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Collection, Mapping

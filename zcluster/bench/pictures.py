@@ -1,7 +1,5 @@
 """The pictures of rounds: variants as bars, latency by percentile, and timelines. `plot` draws sweeps."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import batched, chain, pairwise
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 Each task returns both facts itself. The router's counters would include the warm-up and the tasks of other programs.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 The SVG has a panel for each figure, over the callers or the offered rate. Over throughput, curves would fold back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -9,8 +9,6 @@ revision, however often the key was overwritten. A write without an answer does 
 The measured load notes nothing, so the cut gets a load of its own. The checkpoint makes all earlier writes durable.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

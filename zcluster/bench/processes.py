@@ -7,8 +7,6 @@ latencies once a second. It ends when it finds the pipe closed, so none outlives
 have a session of their own: Ctrl-C reaches only this process, which lets their last requests finish.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import math

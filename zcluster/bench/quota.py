@@ -1,7 +1,5 @@
 """Keep a load within the room that a cluster's limits leave, so that an application's writes still succeed."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

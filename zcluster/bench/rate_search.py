@@ -9,8 +9,6 @@ tried again, because one hiccup would end the search far too low. The answer mus
 A rate that the cluster does not keep up with is missed whatever its latency, because its backlog would grow for ever.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any, Final

@@ -10,8 +10,6 @@ histogram of buckets whose width is 1/128 of their value, so a percentile is the
 Not thread-safe.
 """
 
-from __future__ import annotations
-
 import math
 from array import array
 from collections import Counter

@@ -3,8 +3,6 @@
 Such a comparison is undecided, which a reader would take to mean that the setting costs nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from enum import Enum, auto
 from typing import Final

@@ -1,7 +1,5 @@
 """A result as text for people, as JSON for programs, and judged against objectives such as `p99=20ms`."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping, Sequence

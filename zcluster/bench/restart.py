@@ -6,8 +6,6 @@
 Unlike a power cut, a kill leaves each log whole, so the nodes replay all that the load has written.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any, Final
 

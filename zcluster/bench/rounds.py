@@ -8,8 +8,6 @@ A variant's figures are medians over its rounds: on a shared machine one round m
 they are shown as the geometric means that it divides (`verdicts`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The requests of a run by the time at which they ended, in a bounded number of slices."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final

@@ -4,8 +4,6 @@ The columns are named like the JSON fields, and each name ends in its unit. A fi
 verdict, is repeated in each of its rows.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Iterator, Mapping, Sequence

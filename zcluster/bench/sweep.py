@@ -15,8 +15,6 @@ Noise must not end a sweep. A step that is fast by chance hides the growth of th
 measured again. Curves that are compared go on together, because a curve that ends earlier looks slower.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Tables that fit a terminal: a wide one is divided into several, which all begin with the names of the rows."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from zcluster.base.text.escaping import escape

@@ -1,7 +1,5 @@
 """A variant is a temporary cluster with a load. `rounds` and `sweep` measure several in turns."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from enum import Enum

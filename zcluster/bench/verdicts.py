@@ -5,8 +5,6 @@
 Every figure of a comparison is the geometric mean of its rounds, so dividing two of them gives their ratio.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from statistics import median

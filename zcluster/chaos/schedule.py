@@ -6,8 +6,6 @@
 A fault never overlaps the next one, and harms a minority only, unless its kind is in STOPPING.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from random import Random
 from typing import Final

@@ -17,8 +17,6 @@ Threads: a `Traffic` is used from one thread, and starts one thread per caller. 
 `zcluster.checker.history` and checking in `zcluster.checker.verdict`; this module injects no faults.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -5,8 +5,6 @@ labels require. The bar of an operation without a response extends to the right 
 valid order, with the value after each step. The result is one self-contained HTML file, with light and dark themes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -27,8 +27,6 @@ These rules keep the number of configurations small without losing any order:
 Every order that the search finds is verified against the definition before it is returned.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence

@@ -48,8 +48,6 @@ It thus tries alternatives before it spends one: another order may not need it, 
 The search does not recurse. It keeps visited configurations, so its memory grows with the number of dead ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import heappop, heappush
 from typing import Final, NamedTuple

@@ -10,8 +10,6 @@ those that exist throughout, and keeps their number. And where nothing competes 
 delete_prefix, that key gets a get or a delete of its own. None of this changes a verdict.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence

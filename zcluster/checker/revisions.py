@@ -9,8 +9,6 @@ If a rule is broken, no order explains the history. This check needs no search, 
 used to choose an order, because they come from the store under test.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from heapq import heappop, heappush
 from typing import NamedTuple

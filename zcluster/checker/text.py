@@ -1,7 +1,5 @@
 """A failing window as lines of text, for `zcluster check`, `zcluster chaos` and `assert_linearizable`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

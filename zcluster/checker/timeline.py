@@ -26,8 +26,6 @@ A timeline is built once and never changed. `linearize` decides which operation 
 rules that are cited here are in its docstring.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

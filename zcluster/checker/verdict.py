@@ -15,8 +15,6 @@ Remaining unknown operations whose values nothing in the window reads are counte
 The search for an order is in `linearize` and `joint`; `text` and `draw` present a window.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 The context is created with the first socket, and terminated after the last client has closed.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -1,7 +1,5 @@
 """Protocols of a client, for the annotations of the layers below `zcluster.api`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

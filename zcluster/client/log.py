@@ -7,8 +7,6 @@
 Only rare events are logged. Records are written without the connection's lock, so a handler may use the cluster.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

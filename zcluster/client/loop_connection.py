@@ -10,8 +10,6 @@ its frame.
 The connection uses raw sockets instead of zmq.asyncio, and a single timer instead of one timer for each operation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from asyncio import Future

@@ -61,8 +61,6 @@ An exception from another thread (`PyThreadState_SetAsyncExc`) cannot be delayed
     `submit` can leave other threads hanging.
 """
 
-from __future__ import annotations
-
 import _signal  # type: ignore[import-not-found]  # `signal` looks its functions up here at each call
 import ctypes
 import enum

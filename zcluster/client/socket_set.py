@@ -3,8 +3,6 @@
 A `Channel` shares one `SocketSet` among threads. A `LoopConnection` uses its set from a single thread.
 """
 
-from __future__ import annotations
-
 import select
 from collections.abc import Sequence
 from typing import Any, Final, Protocol, cast

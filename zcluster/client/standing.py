@@ -18,8 +18,6 @@ Handlers run inside the session, so they must not block or call user code. They 
 (`StandingRequests.notify`), which the connection delivers afterwards.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import deque
 from typing import Any, ClassVar, Final, Protocol, TypeVar

@@ -1,7 +1,5 @@
 """The queue of threads that wait while another thread drives (polls) the sockets of their `channel`."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable

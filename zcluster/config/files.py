@@ -1,7 +1,5 @@
 """Saves and loads `cluster.json`, and writes a cluster's other small files durably."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path, PosixPath
 

@@ -1,6 +1,5 @@
 """The description of one cluster: its settings, its nodes and their addresses. `files` saves and loads it."""
 
-# No `from __future__ import annotations`: every process would have to compile the fields' types to decode them.
 from pathlib import Path, PosixPath
 from typing import Final
 

@@ -29,8 +29,6 @@ later term ends the suspicion, so a suspect follower asks its leader for one (`C
 Does not live here: who may be voted for, who is a member (`membership`), terms, messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Final, Protocol
 

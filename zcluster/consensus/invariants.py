@@ -4,8 +4,6 @@ For tests and the simulator; every function raises AssertionError. Properties of
 safety, log matching, leader completeness) need a view of all of them and live with the simulator.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from zcluster.base.types import NEVER, NO_REPLICA, Index, ReplicaId, Term

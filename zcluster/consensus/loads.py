@@ -8,8 +8,6 @@ machine wait for at most one load.
 Does not live here: the disk, and which entries leave memory (`log`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from zcluster.base.types import Entry, Index

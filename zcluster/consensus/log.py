@@ -23,8 +23,6 @@ Invariants: entries are contiguous from base_index + 1; their terms never fall.
 Does not live here: the disk, terms in force, commit indices.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import deque

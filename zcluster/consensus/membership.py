@@ -4,8 +4,6 @@ Keeps the configurations of the log in memory as a stack over the one at its bas
 and a checkpoint can be given the configuration of its index. Does not live here: when a change may be proposed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

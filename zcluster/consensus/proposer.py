@@ -28,8 +28,6 @@ the unbroken run of chosen slots.
 Does not live here: ballots (`quorum`), the acceptor's part (`paxos`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from zcluster.base.types import KIND_CONFIG, KIND_NOOP, NEVER, Entry, Index, Nanoseconds, ReplicaId, Term

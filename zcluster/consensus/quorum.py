@@ -19,8 +19,6 @@ Source: Howard, Malkhi, Spiegelman, "Flexible Paxos" (2016), which calls them ph
 Does not live here: who the voters are (`membership`), whose acknowledgement counts (`raft`, `leader`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 

@@ -17,8 +17,6 @@ the round therefore serves the reads that arrive within CONFIRMED_FOR as well (`
 Does not live here: which followers replied (`leader`), the messages, the clock.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

@@ -18,8 +18,6 @@ ballots (`Replay.choose` in `storage.replay`). The replica never gives them to a
 if the checkpoint is damaged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from zcluster.base.types import Entry, HardState, Index, SnapshotMeta, StoredEntry, Term

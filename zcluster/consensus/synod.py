@@ -15,8 +15,6 @@ Nothing runs on this module. The exhaustive test does: all interleavings of two 
 Source: Lamport, "Paxos Made Simple" (2001), §2.2.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 Checks a message by itself; the handlers check what depends on the replica's state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

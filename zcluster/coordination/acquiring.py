@@ -1,7 +1,5 @@
 """One call of `acquire`, as steps: through the client's line and the store's queue, until a deadline."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

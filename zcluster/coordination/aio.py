@@ -4,8 +4,6 @@
 belongs to that task even if `asyncio.wait_for` runs the coroutine in another one.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Coroutine
 from types import TracebackType
 from typing import Any, Literal, cast, overload

@@ -4,8 +4,6 @@ The object has one turn at a time, from `acquire` to `release`, even if the turn
 that had lost its turn could release the next one, or write under it.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Checks that refuse a wrong client or a meaningless argument before anything is sent."""
 
-from __future__ import annotations
-
 import inspect
 import math
 from typing import Any, Protocol

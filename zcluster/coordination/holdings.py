@@ -5,8 +5,6 @@ their client from being garbage collected, notices a key that was deleted, and r
 that have ended. It starts late, so that a short turn costs no request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import weakref

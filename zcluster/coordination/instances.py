@@ -15,8 +15,6 @@ The store cannot say why a key is gone, so the other two keys do:
 A write of a claim compares the revisions that it relies on, so the keys need not be read together. No thread is here.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from contextlib import suppress

@@ -7,8 +7,6 @@
 The line only saves work: the queue in the store alone decides whose turn it is, and a waiter may ask it out of line.
 """
 
-from __future__ import annotations
-
 import itertools
 import threading
 from bisect import bisect_left, insort

@@ -1,7 +1,5 @@
 """`Lock`, `ReadWriteLock`, `Semaphore` and `Election` for threads. The order of turns is decided in `queue`."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from types import TracebackType

@@ -4,8 +4,6 @@ A client has only a few pipelines in flight, so thousands of tasks that join a q
 need a round trip for every few of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

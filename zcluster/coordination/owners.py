@@ -1,7 +1,5 @@
 """The owner of a lock: the thread, the task of an event loop, or the task of a pool that acquired it."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -25,8 +25,6 @@ keys that sort on the wrong side (a slow sender, a clock set back) are noted on 
 Steps only (see `steps`): no clock, no thread, no socket.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Service discovery for event loops: `client.aio.register` and `client.aio.services`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import suppress

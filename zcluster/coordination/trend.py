@@ -1,7 +1,5 @@
 """Whether a backlog shrinks or grows, from two readings. Job queues and consumer groups share this."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Literal, NamedTuple
 

@@ -13,8 +13,6 @@ pickle that names its *home*, the cluster that stores it, begins with that direc
 `load` then puts the reader's home in its place. Handles of other clusters stay as they are.
 """
 
-from __future__ import annotations
-
 import enum
 import io
 import pickle

@@ -3,8 +3,6 @@
 Like a job runner, it writes a report when it serves, or when it cannot start.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 

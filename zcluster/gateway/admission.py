@@ -7,8 +7,6 @@ The copy lags, so it never decides about a write. `commit_for` has the store com
 transaction. Work outside the store follows `Caller.confirm`, a read that is never stale.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import hmac

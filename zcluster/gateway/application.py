@@ -4,8 +4,6 @@ Routes match the path as it was sent, and each parameter is decoded afterwards. 
 tell `%2F` from `/`, and would replace bytes that are not UTF-8.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

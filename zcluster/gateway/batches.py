@@ -4,8 +4,6 @@ A batch is only a shortcut. If the store refuses it, nothing was changed, and ea
 own answer. If the store does not answer, every request of the batch gets that error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Sequence

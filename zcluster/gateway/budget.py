@@ -6,8 +6,6 @@ token. So a write rarely touches the ledger, and a gateway that dies leaves too 
 A token gets only a share of the room that the other tokens leave, so it cannot lock them out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -13,8 +13,6 @@ So the fields for libraries follow a comment that ends in a carriage return. Tha
 a reader that splits at line feeds sees one comment.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress

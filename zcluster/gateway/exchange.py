@@ -4,8 +4,6 @@ JSON is read in the `charset` of its `Content-Type`. Valid UTF-8 stays UTF-8 und
 ISO-8859-1, windows-1252 and US-ASCII. Values and records stay bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import io

@@ -1,7 +1,5 @@
 """Reading `multipart/form-data`. It is imported on first use, so that a gateway without the parser still starts."""
 
-from __future__ import annotations
-
 import math
 from typing import Final, NamedTuple
 

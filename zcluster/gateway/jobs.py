@@ -5,8 +5,6 @@ functions that it has loaded, and converts the values by that function's annotat
 its function.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime

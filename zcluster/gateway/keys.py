@@ -1,7 +1,5 @@
 """The routes of the store: single keys, listings, transactions and watches."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator
 from typing import Annotated, Any, Final, Literal

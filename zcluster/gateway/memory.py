@@ -23,8 +23,6 @@ For a caller, this means:
   reader is disconnected if its connection takes nothing for 20 s.
 """
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import logging

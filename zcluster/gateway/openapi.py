@@ -1,7 +1,5 @@
 """The OpenAPI document, made from the table of routes and the types that check the requests."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Mapping, Sequence

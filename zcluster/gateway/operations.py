@@ -5,8 +5,6 @@ computes them from a snapshot, and the transaction then requires that the snapsh
 be foreseen. A forecast has -N for the revision of its Nth change, which is counted from the receipt's own revision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Any, Final, NamedTuple
 

@@ -4,8 +4,6 @@ Each has an `outcome`, which tells a caller whether its request has changed anyt
 written for the cluster's owner, so they are replaced or stripped of paths before a caller sees them.
 """
 
-from __future__ import annotations
-
 import re
 from http import HTTPStatus
 from typing import Any, Final, Literal

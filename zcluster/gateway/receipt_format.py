@@ -5,8 +5,6 @@
 Earlier releases stored JSON under the same keys.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

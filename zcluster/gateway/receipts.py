@@ -22,8 +22,6 @@ For a caller, this means:
   gateway` or keywords of `zcluster.gateway.app`.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ broken pipe instead of the answer, and a proxy reports 502. So the answer is sen
 rest of the body has been discarded (RFC 9112, section 9.6), or after 30 seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

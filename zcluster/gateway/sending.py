@@ -3,8 +3,6 @@
 A server buffers whatever it is given, but lets the next `send` wait until that buffer is nearly empty.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """The gateway's own HTTP server: uvicorn, with limits on connections that it lacks."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -1,7 +1,5 @@
 """The routes of the streams: appending, reading a page, and following."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Iterator

@@ -10,8 +10,6 @@ Other writers can. After PREDICTIONS_MAX attempts, the receipt commits without r
 answer is sent. If the gateway dies just then, a repeat still changes nothing, but learns only that it was applied.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Iterable

@@ -21,8 +21,6 @@ The answer is 422 if a file would land in a path-like type or an open file, at a
 form's text. A path that a model's own validator makes from a string is not detected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -1,7 +1,5 @@
 """Values as JSON: stored bytes, the arguments that callers send, and the results that they get. Pure."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Comparing a value with its decoded copy, part by part. Stricter than `==`, which a class may define as it likes."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Naming the fields in msgspec's errors, which give only a position for a NamedTuple or an array-like Struct."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import Any, Final

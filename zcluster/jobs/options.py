@@ -1,7 +1,5 @@
 """Checks of the names, numbers and times that users pass to jobs. Each raises InvalidInput or WrongType."""
 
-from __future__ import annotations
-
 import re
 from datetime import datetime, timedelta
 from typing import Final

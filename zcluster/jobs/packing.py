@@ -8,8 +8,6 @@ Notes are a tree that follows the model: {field name or index in `parts`: notes}
 unset fields, and the notes of a datetime are the name of its zone. Values without MARK take msgspec's direct path.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 import typing

@@ -10,8 +10,6 @@ A function with `overlap` gets at most one process for each worker, or for each 
 the processes of `--workers` are not listed by `zcluster tasks`, and end after a minute without work.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -4,8 +4,6 @@ Pickle alone is not enough. It calls an exception's constructor with `args`, dro
 a whole for one open connection among the attributes.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from types import MemberDescriptorType, MethodDescriptorType

@@ -9,8 +9,6 @@ the value that it had. So if a value does not come back as it was stored, it is 
 * A field with `init=False` keeps its stored value.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 import sys

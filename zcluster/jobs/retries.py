@@ -1,7 +1,5 @@
 """`Retry` and `Abort`, and what any exception of a job's function means for the job."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from zcluster.base.types import SECOND

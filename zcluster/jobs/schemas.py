@@ -1,7 +1,5 @@
 """Pydantic's core schemas: make one stop at its first errors, and tell whether JSON can fill it."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from functools import lru_cache
 from typing import Any, Final

@@ -14,8 +14,6 @@ when it is encoded. An argument that comes back different is refused.
 * A program that has not imported the function gets results as plain data.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 import typing

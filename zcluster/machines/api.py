@@ -4,8 +4,6 @@ Every replica applies the same frames in the same order and must reach the same 
 (its time is `log_time_ms`, from the log) and no randomness, and depends neither on the order of sets nor on hash seeds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 

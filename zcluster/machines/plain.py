@@ -19,8 +19,6 @@ Unlike `ClusterMachine`, this machine copies the whole state for a capture. The 
     then       slices of the encoded state, as bytes; then lists of session rows (`Sessions.load`); then nil
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, Protocol

@@ -12,8 +12,6 @@ deterministic (see `machines.api`). Results and error texts are replicated state
 changing one needs a new cluster version. So does adding a service, since older replicas would refuse its operations.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator

@@ -17,8 +17,6 @@ end with a deadline. From version 6 on it continues with the list of the limits 
 version 9 on with the term of the latest jump and the list of the history's gaps.
 """
 
-from __future__ import annotations
-
 import hashlib
 from abc import abstractmethod
 from collections import deque

@@ -1,7 +1,5 @@
 """`client.aio.map_reduce`: run the blocking driver in a thread, and stop it when the coroutine is cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The first batches have one item each, so that a few slow items spread over the w
 takes about TASK_S, so that a million quick items need few tasks.
 """
 
-from __future__ import annotations
-
 import pickle
 import reprlib
 import sys

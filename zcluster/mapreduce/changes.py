@@ -3,8 +3,6 @@
 `==` cannot tell: many classes lack it or compare only some fields, arrays return arrays, and NaN differs from itself.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 from collections.abc import Callable

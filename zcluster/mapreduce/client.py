@@ -1,7 +1,5 @@
 """`client.map_reduce`: check the arguments, choose splits and partitions, and run the job."""
 
-from __future__ import annotations
-
 import inspect
 import os
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Pickling such a class by value in every record would be far too slow. A record n
 from tokens to classes travels in the arguments and results of tasks, where the task system ships classes anyway.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ A file may consist of several streams, as `pbzip2` and `cat` make them. `bz2.ope
 that they cannot begin to decode for the end of the file, so those two formats are read here with their decompressors.
 """
 
-from __future__ import annotations
-
 import importlib
 import re
 import zlib

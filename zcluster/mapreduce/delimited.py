@@ -8,8 +8,6 @@ Python's `csv` parses the fields, in strict mode. A line that cannot be read is 
 plausible meanings (see `suspicions`). Bytes, encodings and line ends do not live here: see `lines`.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import re
 from collections import Counter

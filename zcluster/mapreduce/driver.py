@@ -1,7 +1,5 @@
 """The program's side of a job: submit its tasks, and keep one outcome of each."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from concurrent.futures import FIRST_COMPLETED, wait

@@ -1,7 +1,5 @@
 """The files that tasks write: sequences of blocks, each with its length in front."""
 
-from __future__ import annotations
-
 import io
 import os
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """Apply the `fold` of a job, an associative function of two values, to many values."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 

@@ -10,8 +10,6 @@ From the first other value on, it collects packed values in lists, and the fold 
 must be copied anyway, and as live objects they would have no known size.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from operator import add, itemgetter, length_hint
 from types import GeneratorType

@@ -4,8 +4,6 @@ A *packed* value is a small number, None or a string as it is, and anything else
 of a mutable value, and gives every value a known size. Since `bytes` values are pickled too, all `bytes` are pickles.
 """
 
-from __future__ import annotations
-
 import pickle
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence

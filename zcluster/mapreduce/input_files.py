@@ -5,8 +5,6 @@ a growing log is a valid input, and a task that runs again reads the same bytes.
 Lines and encodings do not live here: see `lines`.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import os
 import re

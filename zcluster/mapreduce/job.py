@@ -1,7 +1,5 @@
 """The seam between the engine and a kind of job, and the two functions that run as tasks."""
 
-from __future__ import annotations
-
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence

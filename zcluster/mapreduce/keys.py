@@ -8,8 +8,6 @@ The encoder is chosen by the class that defines the key's `==`. A subclass that 
 The one departure from `==` is that all NaNs are one key.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable
 from datetime import UTC, date, datetime, time, timedelta

@@ -9,8 +9,6 @@ of each other, and a range in the middle of a long line is empty.
 A file is read as one range if it is compressed, or if its encoding does not write LF as the single byte 0x0A.
 """
 
-from __future__ import annotations
-
 import codecs
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ Tasks write their part files to a hidden directory on the same file system. The 
 collected in one directory there, which is then renamed.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Sequence

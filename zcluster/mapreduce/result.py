@@ -1,7 +1,5 @@
 """The result of `client.map_reduce`."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterator
 from typing import Any, Final, Self

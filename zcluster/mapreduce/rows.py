@@ -6,8 +6,6 @@ A file that one task reads whole has its header read by that task. For a larger 
 finds the ends of records, while the first tasks already run. `delimited` has the rules of CSV and TSV.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence

@@ -7,8 +7,6 @@
 * If the guard dies too, as in a power cut, the next run in the same place finds the directory unlocked and removes it.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

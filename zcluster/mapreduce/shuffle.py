@@ -7,8 +7,6 @@ A merge holds one block of each segment. If those would be too many or too large
 merged into longer ones, in as many passes as it takes.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 from bisect import bisect_left, bisect_right

@@ -4,8 +4,6 @@ The callers refuse such a row, and name the argument that decides its meaning. S
 ordinary tables to pass. Rows of units and subtotals are records, as for `csv` and pandas.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterable

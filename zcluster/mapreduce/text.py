@@ -1,7 +1,5 @@
 """The part files of Python jobs: a line for each key, with the key and the value as JSON and a tab between them."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Mapping, Sequence, Set

@@ -1,7 +1,5 @@
 """The table of all metrics. docs/reference/metrics.md is generated from it, and a test checks examples/grafana."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 COUNTER: Final = "counter"

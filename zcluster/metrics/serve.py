@@ -5,8 +5,6 @@ token, in a file in the cluster's directory that only the user can read. The fil
 reads it through `credentials_file` and sends it as `Authorization: Bearer SECRET`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

@@ -11,8 +11,6 @@
 Keys are in memory, as in a node. Records are read from the file, a page at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The differences between a backup and its copy in a shared backend, and the messages about them. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 

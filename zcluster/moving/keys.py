@@ -4,8 +4,6 @@ The user needs permissions only for the backup's keys and those under `zcluster/
 exceeds them, and tells them only to root. So the restore tries which prefixes it may read, and looks only at those.
 """
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence

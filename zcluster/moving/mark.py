@@ -4,8 +4,6 @@ It is written before all other data, and stays. Each transaction of a restore co
 repeated transaction changes nothing.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

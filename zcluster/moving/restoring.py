@@ -1,7 +1,5 @@
 """`restore` and `check`: open a backup, and hand it to the `Move` for the target's address."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

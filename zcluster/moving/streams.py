@@ -8,8 +8,6 @@ purge beyond the end, the replicas of 2.9 can disagree, and many releases of 2.1
 holds the message `first_seq` (https://github.com/nats-io/nats-server/pull/6753).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import partial
 from itertools import chain

@@ -4,8 +4,6 @@ Keys keep their revisions, and streams their ids and blocks. So no stored value 
 A repeated restore finds the schema in use, compares it with the backup, and writes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from itertools import zip_longest

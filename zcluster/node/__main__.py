@@ -3,8 +3,6 @@
 `base.exit_codes` lists its exit codes.
 """
 
-from __future__ import annotations
-
 import gc
 
 if __name__ == "__main__":

@@ -4,8 +4,6 @@ A request to change the members is safe to repeat. If it names the configuration
 of it cannot undo a later change.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from zcluster.base import wire

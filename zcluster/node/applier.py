@@ -1,7 +1,5 @@
 """Applies committed entries to the state machine, or replaces its state with a checkpoint. Pure."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final

@@ -15,8 +15,6 @@ running replica only answers the barrier and writes the checkpoint. The caller (
 node to ask, when, and how to handle a refusal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial

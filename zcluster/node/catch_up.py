@@ -1,7 +1,5 @@
 """A leader's record of the followers that respond but do not catch up. It is used only for the status. Pure."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, Final
 

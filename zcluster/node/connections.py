@@ -20,8 +20,6 @@ Only the event loop's thread (`server`) uses the sockets. A disk thread reads an
 thread verifies and restores a received checkpoint.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Collection, Iterator

@@ -3,8 +3,6 @@
 Replicas, the router and workers all use this, so that a slow disk delays only the work that needs the disk.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """The actions that a replica asks its loop to carry out, and the messages that must wait for its disk. Pure."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ that module's name to `MODULES`. Modules are named rather than imported here, be
 this one. Nodes, backups, restores and recovery all build their machines with `machine_for`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import Any, Final, NamedTuple

@@ -7,8 +7,6 @@ that is faster than any cluster can change keys. Every earlier cluster began at 
 clock, so its revision is below the current reading.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 EPOCH_MS: Final = 1_735_689_600_000

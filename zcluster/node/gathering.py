@@ -14,8 +14,6 @@ always reads or sleeps between its writes.
 Safety does not depend on these rules, because a delayed frame is equivalent to a frame that is still in transit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

@@ -3,8 +3,6 @@
 The core's invariants are in `consensus.invariants`, and the invariants across replicas are in `sim.checkers`.
 """
 
-from __future__ import annotations
-
 from zcluster.node.replica import Replica
 from zcluster.node.requests import Backlog, Reads
 

@@ -12,8 +12,6 @@ Until a due jump is applied, the leader proposes no write and answers no read. I
 old or absent member keeps the cluster version below `wire.JUMPS_SINCE`.
 """
 
-from __future__ import annotations
-
 from zcluster.base import wire
 from zcluster.base.types import Term
 from zcluster.machines.api import Machine

@@ -5,8 +5,6 @@ entries from the log's files. While the cluster has an archive, the replica keep
 yet. It stops keeping them if they exceed the size of HELD_SEGMENTS segments, or if the disk is low on free space.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The default quota: derived from the memory that the machine, the cgroup and the process's own limits allow."""
 
-from __future__ import annotations
-
 import os
 import resource
 from typing import Final

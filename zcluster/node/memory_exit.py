@@ -3,8 +3,6 @@
 No clean-up runs, since clean-up would allocate memory too. The log and the checkpoints survive any sudden exit.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

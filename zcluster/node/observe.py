@@ -3,8 +3,6 @@
 This module only observes. It runs in the event loop's thread, except that any thread may call `log`.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import sys

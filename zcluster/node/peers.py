@@ -3,8 +3,6 @@
 Only the event loop's thread uses this module.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """How a replica's process sleeps between two loop iterations."""
 
-from __future__ import annotations
-
 import select
 import time
 from collections.abc import Callable, Collection

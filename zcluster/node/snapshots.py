@@ -7,8 +7,6 @@
 The state machine freezes the state, `storage.checkpoint` writes the file, and the loop trims the log.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final

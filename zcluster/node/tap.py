@@ -8,8 +8,6 @@ The tap runs in the event loop's thread, except that the log's helper thread rep
 looks for the pipes.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import groupby

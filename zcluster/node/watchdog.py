@@ -13,8 +13,6 @@ watchdog runs. The switch between the threads goes through a lock, which provide
 requires when a socket changes threads. The watchdog polls every `TICK_S` while syncs occur, and sleeps otherwise.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

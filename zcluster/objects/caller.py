@@ -11,8 +11,6 @@ A thread takes the copy out while it works on it, and puts it back only if the w
 an exception at any point loses the copy, and the next call loads a new one. Calls run within `interrupts.watched`.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import threading

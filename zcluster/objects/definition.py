@@ -1,7 +1,5 @@
 """The declarations of a replicated class, and the checks that it can be replicated."""
 
-from __future__ import annotations
-
 import inspect
 from collections import deque
 from collections.abc import Callable

@@ -6,8 +6,6 @@ effect on where copies compare them: a change here makes existing objects raise 
 pickle differs between versions of Python have a fixed form here, which format 1 did not have.
 """
 
-from __future__ import annotations
-
 import copyreg
 import marshal
 import typing

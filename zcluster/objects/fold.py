@@ -7,8 +7,6 @@ compares it with its own.
 An exception from any method here means that the copy must be discarded, unless it is the copy's `refusal`.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Sequence
 from contextlib import suppress

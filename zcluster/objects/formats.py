@@ -1,7 +1,5 @@
 """The stored forms of an object: the records of its stream, the head of its snapshot, and its pickled values."""
 
-from __future__ import annotations
-
 import pickle
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 The handle has no public names of its own, so that none can collide with those of the class.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Iterable

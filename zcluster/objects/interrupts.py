@@ -7,8 +7,6 @@ Either one leaves a copy that no other program has. A method can also catch what
 has the shield note that. The other kinds are recognized only if they leave the method.
 """
 
-from __future__ import annotations
-
 import dis
 import inspect
 import sys

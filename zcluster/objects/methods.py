@@ -1,7 +1,5 @@
 """Running one method of the user's class, and copying its result."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, ItemsView, Iterator, KeysView, ValuesView
 from contextlib import suppress

@@ -9,8 +9,6 @@ Finding a change there only serves to tell the program, and to keep the change f
     as often as keeps the cost constant
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import Any, Final

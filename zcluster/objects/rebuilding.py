@@ -9,8 +9,6 @@ A program withdraws its own call in this way if a shortage ends the call twice, 
 as well. DIFFERS from linearizability: a program with more memory or stack may have seen that call's effect meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import cached_property
 from traceback import clear_frames

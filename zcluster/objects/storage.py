@@ -9,8 +9,6 @@ the same condition, so a writer that has lost adds nothing more. The compare-and
 generation, with whatever crashed writers left there. A reader that misses a chunk starts again from the new head.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ Older code stops at the Upgrade record, and its calls after that record are void
 finish an interrupted upgrade. The compare-and-set of the head decides whose result counts, and all load that one.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The annotations of a method's parameters, and the types of which they consist."""
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import typing

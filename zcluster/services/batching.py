@@ -1,7 +1,5 @@
 """The decorator `@zcluster.batched`, and how a batch is run. A replica decides which calls form a batch."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence

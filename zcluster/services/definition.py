@@ -1,7 +1,5 @@
 """The decorator `@zcluster.service`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

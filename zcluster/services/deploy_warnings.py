@@ -1,7 +1,5 @@
 """What a deploy says about the annotations of a service."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

@@ -8,8 +8,6 @@ counts the rest. The cluster's log indents a message's further lines, while othe
 status has a short traceback for the ten methods that failed last.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections import Counter

@@ -16,8 +16,6 @@ The figures that `zcluster apps` and the metrics show:
     is down.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """The handle through which a program calls a service."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

@@ -8,8 +8,6 @@ An upload has no types of its own. Each of its arguments is a list of parts, tex
 The reason why an argument does not fit may quote it. So only the caller gets that, and the log names the parameter.
 """
 
-from __future__ import annotations
-
 import codecs
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -11,8 +11,6 @@ During a deploy a service has several keepers, and that of a killed program ling
 chooses among them. Values are JSON objects, so that a release can add fields.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress

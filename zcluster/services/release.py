@@ -5,8 +5,6 @@ So the replicas of a release first *retire*: they take calls only from one anoth
 calls that were running have ended.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """How a service's method chooses its answer over HTTP. The names and arguments are those of Starlette and FastAPI."""
 
-from __future__ import annotations
-
 import copyreg
 import io
 import os

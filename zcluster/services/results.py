@@ -1,7 +1,5 @@
 """The results of users' code as JSON's types."""
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import sys

@@ -1,7 +1,5 @@
 """Read the value that a batched method returns as one result for each item. Pure; no library is imported."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sized
 from collections.abc import Set as AbstractSet
 from typing import Any

@@ -1,7 +1,5 @@
 """Running a service's methods inside the hooks of `@around("services")`, and inside `commit_check`."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Limit the threads that numerical libraries use in this process."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Final

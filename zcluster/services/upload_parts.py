@@ -4,8 +4,6 @@ The gateway passes a part on as it would without a charset: a field as text if i
 Only the replica knows whether a parameter takes the text or the original bytes.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Sequence

@@ -4,8 +4,6 @@ The annotation is examined before anything is converted, because a validator may
 content is no safer than a `Path`: `open` also takes a name as text or bytes.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import typing

@@ -7,8 +7,6 @@ DIFFERS from FastAPI: an unknown keyword is rejected, not dropped. Any exception
 And null is None where the annotation allows that.
 """
 
-from __future__ import annotations
-
 import inspect
 import typing
 from collections import abc

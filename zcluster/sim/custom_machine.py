@@ -14,8 +14,6 @@ restart from checkpoints and replace each other. Everything else is checked as f
     eventual               the answer is that of some state
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Iterable
 from random import Random

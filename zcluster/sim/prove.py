@@ -10,8 +10,6 @@ prove       does both for your own machine, stopping at the first seed that fail
     prove(workload, seed=17, only=(3, 5))            # repeat the run that the failed proof names
 """
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import multiprocessing

@@ -12,8 +12,6 @@ under a temporary name in the target's directory, read back, synced, and then gi
 Not here: the meaning of the checkpoint's content (`machines`), and taking or restoring a backup (`admin`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -25,8 +25,6 @@ Not here: what the chunks mean, when to take a checkpoint.
 Threads: one thread at a time may use an object. Only `BackgroundCheckpoint` has a thread of its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import re

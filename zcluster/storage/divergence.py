@@ -3,8 +3,6 @@
 <directory>/diverged.json   a `Divergence`: written before the replica stops, and removed when it has rejoined
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

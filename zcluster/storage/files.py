@@ -13,8 +13,6 @@ The directory is created when the first file is written. Not here: when to do an
 call these functions, but only one thread may write and delete in a directory.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

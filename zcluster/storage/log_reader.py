@@ -8,8 +8,6 @@ Threads: any thread may read, concurrently with the writer. The reader opens the
 that are completely written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 

@@ -14,8 +14,6 @@ batch is delayed in order to wait for further batches. The module `writer` carri
 simulator's disk.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

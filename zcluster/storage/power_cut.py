@@ -13,8 +13,6 @@ rename both drops the tail and adds the record. If there is any doubt about what
 which is also a possible outcome of a real power cut.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -53,8 +53,6 @@ is ahead of the log only after damage (see also `salvage`). A stale watermark pr
 Pure: bytes in, bytes out; no disk, no clock.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Rebuilds the entries and the log's state by applying its records in order. `recover` has the rules."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from zcluster.base.checksum import crc32

@@ -19,8 +19,6 @@ If this proof or the last START record is missing, the run is still kept, but th
 voter does not need that START record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

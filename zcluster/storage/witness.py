@@ -35,8 +35,6 @@ number of the deleted original. A file's times prove nothing, because containers
 at each start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple

@@ -14,8 +14,6 @@ Threads: `submit`, `pump`, `trim` and `close` belong to the event loop's thread;
 The interpreter lock is released during the write and the sync.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

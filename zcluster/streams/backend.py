@@ -9,8 +9,6 @@ A backend is written once for threads and event loops. Its methods are recipes (
 carries its calls out. The handles check all arguments first.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from datetime import datetime

@@ -1,7 +1,5 @@
 """The backend of a zcluster cluster. It shares the store's connection, and with it the session and the batching."""
 
-from __future__ import annotations
-
 import math
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """The parts of a stream's handle and of its reader that threads and event loops share, as `client.steps`."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable

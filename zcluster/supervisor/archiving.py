@@ -7,8 +7,6 @@ exited with 0. If the archiver is already dead, or exits in any other way, the s
 only finishes the archive. It gives up after `ATTEMPTS_MAX` attempts, or when the time limit has passed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

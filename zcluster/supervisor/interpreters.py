@@ -4,8 +4,6 @@ A job runner keeps its Python for as long as it lives. Meanwhile the cluster may
 the executable may be upgraded in place.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

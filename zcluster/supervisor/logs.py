@@ -1,7 +1,5 @@
 """The supervisor's event log, and the rotation of all logs of its cluster."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -7,8 +7,6 @@ SIGSEGV   Some libraries use the result of a failed allocation without checking 
           or `-v`. So a process that crashes while it is close to such a limit is assumed to have run out of memory.
 """
 
-from __future__ import annotations
-
 import resource
 from contextlib import suppress
 from pathlib import Path

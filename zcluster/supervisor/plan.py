@@ -25,8 +25,6 @@ The order of the changes:
 `reconcile` carries out the steps, and `consensus.leader` decides whether a learner has caught up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

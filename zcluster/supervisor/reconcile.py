@@ -23,8 +23,6 @@ task (`drain`):
                                                 `--it must not------> the worker waits for the task without a limit
 """
 
-from __future__ import annotations
-
 import itertools
 import signal
 import time

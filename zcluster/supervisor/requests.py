@@ -8,8 +8,6 @@ A reply can be deferred until a condition holds: `wait_until` stores the reply, 
 `handlers.RequestHandlers` carries out the requests. Only one thread uses this module.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path

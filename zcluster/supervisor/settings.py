@@ -5,8 +5,6 @@ atomic write can record both the new value and the processes that still use the 
 those processes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The conventions by which commands, the supervisor and the replicas support the archiver."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Mapping

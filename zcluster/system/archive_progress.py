@@ -4,8 +4,6 @@ Each target has its own, so the last report about a previous archive can still b
 command asks for a base through a second file, and finds the answer in the report.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from pathlib import Path

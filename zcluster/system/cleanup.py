@@ -5,8 +5,6 @@ into it (exec) when it finds that the owner is gone and the supervisor has not e
 the cluster's lock ends all the others, stopped processes included, and removes the files; the others just exit.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -9,8 +9,6 @@ deployed or undeployed. The file names the inode of its directory, so the same h
 No environment variables are stored, because they hold secrets.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Collection, Iterable, Sequence

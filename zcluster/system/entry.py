@@ -3,8 +3,6 @@
 Not here: what the processes do; how they are started (`supervisor`).
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Read a file of `NAME=value` lines. Messages name a line but never quote its value, which may be a secret."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import ChainMap

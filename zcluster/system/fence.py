@@ -5,8 +5,6 @@ handles and commands then refuse any cluster that is older than the test run, an
 database. `raised` also sets VARIABLE, which carries the fence into child processes.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Mapping

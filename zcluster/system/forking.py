@@ -11,8 +11,6 @@ A supervisor forks only while it has one thread, which is until it opens its con
 exec. Not here: forks for users' code (`tasks.worker.zygote`). Those die with their parent and keep its identity.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

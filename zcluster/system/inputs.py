@@ -1,7 +1,5 @@
 """Read users' files and pipes within limits, so that an endless or absurd input is refused early and by name."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -5,8 +5,6 @@ cluster. They hold secrets and are never stored, so they are read from a process
 installation comes from the command, because the new supervisor runs on the command's Python.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

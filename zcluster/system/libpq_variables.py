@@ -5,8 +5,6 @@ environment file may lack them, and would then reach another database without an
 the address that it stores. A password stays out: its lack is an error, and it may be kept off the disk on purpose.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

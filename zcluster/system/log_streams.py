@@ -4,8 +4,6 @@ The path is checked before each write. So no signal is needed, an idle process d
 that has been compressed and removed. Native code and child processes write to the descriptors without that check.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import sys

@@ -8,8 +8,6 @@ outlives its node in the pipe. The recording lasts as long as the pipe has its n
 and so does a node that cannot write, because the pipe is full or its reader is dead.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import threading

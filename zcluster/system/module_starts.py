@@ -6,8 +6,6 @@ the deployments, each job runner's report, and a mark that outlasts the process 
     <cluster>/run/jobs.N.failed     an empty file, kept by the supervisor while the last start of job runner N failed
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path

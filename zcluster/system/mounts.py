@@ -1,7 +1,5 @@
 """The mount points in a directory, and the kind of file system that a path is on."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

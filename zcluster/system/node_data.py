@@ -9,8 +9,6 @@ inside its directory, which may be a mount point, and have the layout of a clust
 A symbolic link is only removed, because the disk that it leads to may be lost.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tell a client why nodes have given up, from the files that they have left. The nodes themselves cannot be asked."""
 
-from __future__ import annotations
-
 from zcluster.base.problems import DISK_FULL, Failure
 from zcluster.config import ClusterSpec, command
 from zcluster.system import run_files

@@ -4,8 +4,6 @@ An outsider may connect and observe. It must not start, signal or adopt the clus
 them, nor write the cluster's files, because the owner could not open them afterwards.
 """
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

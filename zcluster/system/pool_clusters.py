@@ -4,8 +4,6 @@ A pool waits for the router and the workers, but usually not for the store, whic
 client of that store waits instead. A file in `run` marks such a cluster, and says whether its runners need a zygote.
 """
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from typing import Final

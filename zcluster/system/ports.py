@@ -1,7 +1,5 @@
 """Ports on 127.0.0.1 for the sockets of a cluster with `--transport tcp`."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

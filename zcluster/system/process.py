@@ -8,8 +8,6 @@ ones too.
 Threads: functions are safe from any; a `Process` belongs to its creator.
 """
 
-from __future__ import annotations
-
 import errno
 import signal
 import site

@@ -5,8 +5,6 @@
 A row expires with the last receipt of its period. `gateway.budget` writes the rows, and a status adds them up.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The file in which the gateway's process publishes its counts of requests, for `status` and the metrics."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

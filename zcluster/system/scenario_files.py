@@ -1,7 +1,5 @@
 """Read what a staged scenario (`admin.stage`) has left in a cluster's directory. No process needs to answer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -7,8 +7,6 @@ The leader and the answering nodes are looked up only for a word that depends on
 they may change between two words.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol

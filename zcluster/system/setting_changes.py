@@ -3,8 +3,6 @@
 Each setting's `config.Rules` put it into exactly one of AT_ONCE, BY_RESTART, BY_SCALING, WHILE_STOPPED and NEVER.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Follow the settings of a running cluster, which `zcluster config set` changes in its `cluster.json`."""
 
-from __future__ import annotations
-
 import os
 
 import msgspec

@@ -5,8 +5,6 @@ passwords, so they are in `keys/shared-data.json`, which only those who may conn
 A cluster whose addresses are lost therefore fails, instead of going back to the data of its own nodes.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

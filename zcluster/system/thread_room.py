@@ -4,8 +4,6 @@ ZeroMQ aborts a process whose thread is refused. A cluster's processes start at 
 room, so the room for all of them is checked before the first one starts.
 """
 
-from __future__ import annotations
-
 import mmap
 import time
 from typing import Final

@@ -1,7 +1,5 @@
 """Find the modules that a user names on the command line, without hiding the standard modules that zcluster needs."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

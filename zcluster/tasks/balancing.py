@@ -22,8 +22,6 @@ The function is asked about the next task whenever a worker is idle:
   * Its printed output goes to `zcluster logs router`.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import os

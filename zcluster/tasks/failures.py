@@ -7,8 +7,6 @@ The text also reports two kinds of failure that the router would not see otherwi
 chunk of `map`, and failures of loaned tasks.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any, Final

@@ -5,8 +5,6 @@ parent's sockets, and then compete with the parent for further calls. So every c
 `liveness.forks` before the call, and calls `exit_fork` afterwards if the counter has changed.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

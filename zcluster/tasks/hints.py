@@ -4,8 +4,6 @@ The hint becomes a note of each exception that leaves the runner (`payload.dump_
 a file, from which the worker adds it to the report of the runner's death.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -10,8 +10,6 @@ for one worker, so a lost or repeated message does no harm:
                                                    until HOST omits it
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal, Protocol
 
 import msgspec

@@ -13,8 +13,6 @@ independent words. In the change table (`cached_reads`), the slots are independe
 checksum because they have several writers.
 """
 
-from __future__ import annotations
-
 import mmap
 from typing import Final
 

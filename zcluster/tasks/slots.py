@@ -21,8 +21,6 @@ A slot changes its owner only by a system call or a message, so the processor's 
 Threads: `FreeSlots` needs no lock, so finalizers may use it.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

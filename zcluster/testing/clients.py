@@ -5,8 +5,6 @@ operations, so they need not know the calls themselves. The operations of stream
 not recorded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Sequence

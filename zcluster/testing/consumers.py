@@ -1,7 +1,5 @@
 """Waiting for the consumers that a test runs, and finding the records on which they have failed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from typing import Final

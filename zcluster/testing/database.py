@@ -1,7 +1,5 @@
 """The schema that holds the data of one test's cluster, in the application's test database."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import secrets

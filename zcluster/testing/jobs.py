@@ -1,7 +1,5 @@
 """`JobsUnderTest`, the object of the fixture `zcluster_jobs`: jobs, services and consumers that end with the test."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager

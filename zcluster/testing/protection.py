@@ -1,7 +1,5 @@
 """The option `protect_databases`. `databases.redirection` acts in the runners."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from importlib.util import find_spec

@@ -22,8 +22,6 @@ Wire operations that a history does not have are translated:
 Times come from the machine's monotonic clock, which all processes share.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Callable, Iterator, Sequence

@@ -14,8 +14,6 @@ Delivery is not guaranteed: a message that the receiver cannot take at once is n
 file, because a forked child may drop an object that its parent still uses. `remove_abandoned` removes such files later.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 import time

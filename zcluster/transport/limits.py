@@ -12,8 +12,6 @@ descriptor or no thread. Each kind of process avoids that in its own way:
 The functions are thread-safe. An `Admission` must be used by only one thread.
 """
 
-from __future__ import annotations
-
 import errno
 import threading
 import time

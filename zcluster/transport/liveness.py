@@ -5,8 +5,6 @@ A watcher first opens the process's descriptor, and then reads its start time. I
 known to refer to the intended process.
 """
 
-from __future__ import annotations
-
 import select
 import sys
 import threading

@@ -9,8 +9,6 @@ process also loses the lock by closing any descriptor of the file, so a process 
 time.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """How an event loop waits: spinning for a moment before it sleeps."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

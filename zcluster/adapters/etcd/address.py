@@ -1,7 +1,5 @@
 """Parse `etcd://[NAME:PASSWORD@]HOST[:PORT][,HOST[:PORT]...][?ca=FILE&cert=FILE&key=FILE]`; gRPC's options."""
 
-from __future__ import annotations
-
 import os
 from typing import Final, NamedTuple
 from urllib.parse import parse_qsl, unquote

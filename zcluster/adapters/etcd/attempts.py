@@ -14,8 +14,6 @@ looked at, because every request asks for that check (`hasleader`, server/etcdse
 write is applied, and that write is kept although it is answered with the error (`quotaApplierV3`).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from zcluster.base.backoff import backoff as exponential

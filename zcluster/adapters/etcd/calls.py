@@ -13,8 +13,6 @@ threads and event loops share them.
 Operations are those of `zcluster.base.wire`, as `OperationBuilder`, pipelines and transactions make them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable
 from contextlib import suppress
 from functools import partial

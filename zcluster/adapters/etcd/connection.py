@@ -5,8 +5,6 @@ calls, and `loops` with `grpc.aio`. Blocking callers do not go through an event 
 that nearly doubles the processor time of a call, and `grpc.aio` hangs under gevent.
 """
 
-from __future__ import annotations
-
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable

@@ -7,8 +7,6 @@ There are two signs:
     Fingerprint   the revision has caught up, but at the revision where a watch resumes its keys are not as they were
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Any, Final, NamedTuple
 

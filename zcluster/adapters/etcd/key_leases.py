@@ -9,8 +9,6 @@ one put of one key, and is never attached again once the key has left it.
 The checksum keeps the leases of other programs, whose last byte may be the mark by chance, from being revoked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

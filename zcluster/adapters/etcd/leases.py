@@ -6,8 +6,6 @@ another. An unanswered one is repeated at the next node, and its answer still co
 its node answers other renewals it is only slow, and a repetition would add to the load.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The async etcd backend. Each event loop has its own connection, whose tasks renew leases and read watches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress

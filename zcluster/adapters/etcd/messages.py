@@ -6,8 +6,6 @@ old clients could not go on otherwise. The messages have a registry of their own
 etcd client beside this one.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory

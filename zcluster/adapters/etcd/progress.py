@@ -6,8 +6,6 @@ default. So a watch asks for more. Older versions of etcd let a requested one ov
 (etcd-io/etcd#15220), so it counts only after a later one has arrived, some time after it and with no change in between.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from zcluster.adapters.etcd import messages as m

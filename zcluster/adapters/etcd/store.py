@@ -1,7 +1,5 @@
 """The settings and translations that the blocking and the async etcd backend share."""
 
-from __future__ import annotations
-
 import random
 import warnings
 from functools import cache

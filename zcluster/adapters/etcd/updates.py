@@ -4,8 +4,6 @@ etcd has neither operation: each is a read and a compare-and-set, and of the cal
 So one write is in flight for a key, and all updates that arrive meanwhile share the next. Each gets its own result.
 """
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """How full an etcd node is, from its page /metrics. The call Status has no quota in etcd 3.4, and may need root."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import NamedTuple

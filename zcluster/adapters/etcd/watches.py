@@ -5,8 +5,6 @@ of its reader, opens another stream at the next node when one breaks, and ends w
 It ends with Compacted once etcd turns out to have been restored; see `history`.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Parse `nats://[NAME:PASSWORD@|TOKEN@]HOST[:PORT][,HOST[:PORT]...][?replicas=N&ca=FILE&cert=FILE&key=FILE]`."""
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl, unquote
 

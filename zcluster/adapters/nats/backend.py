@@ -1,7 +1,5 @@
 """The stream backend for NATS JetStream: each method is one step, which runs a coroutine on the connection."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from datetime import datetime

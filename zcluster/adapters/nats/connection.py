@@ -7,8 +7,6 @@ A server that is cut off from its peers still answers pings, so nats-py stays wi
 to the next server when the requests on one subject have not been served for LEAVE_S.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator

@@ -1,7 +1,5 @@
 """Find out whether one NATS server is alive. A client uses only one server, so it does not notice the others."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from contextlib import suppress

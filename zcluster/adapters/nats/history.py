@@ -4,8 +4,6 @@ The stream keeps its id then, and hands out the lost offsets again. So each desc
 with the last one. Records were lost if the end stays lower, or if the record before the last end is now a newer one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

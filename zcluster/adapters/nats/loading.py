@@ -1,7 +1,5 @@
 """Filling a new stream with the records of a backup, under the id and the offsets that they had there."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

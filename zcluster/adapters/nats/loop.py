@@ -8,8 +8,6 @@
 nats-py has no hook between the TCP connection and the handshake, but it gets both from its loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

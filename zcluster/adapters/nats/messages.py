@@ -12,8 +12,6 @@
 Source: https://docs.nats.io/reference/reference-protocols/nats_api_reference
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from datetime import datetime

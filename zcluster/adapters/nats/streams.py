@@ -3,8 +3,6 @@
 Each `deadline` is a time of `time.monotonic`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

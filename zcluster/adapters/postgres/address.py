@@ -1,7 +1,5 @@
 """Parse a URL of libpq, such as `postgresql://NAME:PASSWORD@HOST:PORT/DATABASE?sslmode=require&schema=NAME`."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Final, NamedTuple

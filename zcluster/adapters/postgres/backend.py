@@ -1,7 +1,5 @@
 """The blocking and the async backend of the store. They hand requests to the process's link, and wait for them."""
 
-from __future__ import annotations
-
 import asyncio
 import queue
 import weakref

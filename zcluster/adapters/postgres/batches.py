@@ -6,8 +6,6 @@ A batch does not know at which revision and offsets it will be written. Its revi
 offsets from 0, until `Batch.final` has the outcome.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import defaultdict
 from collections.abc import Iterable

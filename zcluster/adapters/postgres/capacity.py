@@ -1,7 +1,5 @@
 """Ask a server how many connections it has for this host, for `zcluster doctor`."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from zcluster.adapters.postgres.address import parse

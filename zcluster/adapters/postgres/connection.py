@@ -1,7 +1,5 @@
 """One connection to PostgreSQL. psycopg's own calls wait for ever for a server that hangs, so this uses its libpq."""
 
-from __future__ import annotations
-
 import math
 import os
 import select

@@ -3,8 +3,6 @@
 All settings and cursors end with the transaction, so this works behind a pooler.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator

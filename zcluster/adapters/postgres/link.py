@@ -1,7 +1,5 @@
 """The connections of a process to one schema: at most three, which all its clients, threads and event loops share."""
 
-from __future__ import annotations
-
 import os
 import threading
 from typing import Final

@@ -3,8 +3,6 @@
 Rows are sent as arrays, a batch to a statement. Unlike COPY, such a statement has the connection's time limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Final

@@ -4,8 +4,6 @@ NOTIFY only ends a pause between two polls. Without it, the pauses start short a
 Leases, watches and readers are held weakly.
 """
 
-from __future__ import annotations
-
 import math
 import select
 import socket

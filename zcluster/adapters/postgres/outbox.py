@@ -6,8 +6,6 @@ The application's connection may be a pooler's last one, so a call that waited f
 The client's own connection is used only if the other has another address, misses the table, or may not read the keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """The idle connections of a process to one schema. A program that makes one call at a time needs only one."""
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import deque

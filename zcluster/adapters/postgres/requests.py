@@ -1,7 +1,5 @@
 """A caller's request, and the operations that run alone, as one function of the schema."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple

@@ -5,8 +5,6 @@ The first client that may act as the tables' owner upgrades version 1. Until the
 commits or the outbox, and a listing or a stream's reader waits for the removal of any expired key.
 """
 
-from __future__ import annotations
-
 from importlib.resources import files
 from typing import Final
 

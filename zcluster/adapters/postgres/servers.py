@@ -1,7 +1,5 @@
 """The servers of an address, in the order in which this process tries them."""
 
-from __future__ import annotations
-
 import os
 from typing import Any, Final
 

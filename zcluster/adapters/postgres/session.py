@@ -4,8 +4,6 @@ Every answer names the server's era and its number of commits. A server that was
 that took over without the latest commits, lacks a position that this process has seen.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections import deque

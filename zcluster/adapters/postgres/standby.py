@@ -19,8 +19,6 @@ commit, or raises Unknown. It also confirms a write that another process has com
 a write whose wait was ended.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from zcluster.adapters.postgres import statements

@@ -1,7 +1,5 @@
 """The statements that call the functions of a schema."""
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Final
 

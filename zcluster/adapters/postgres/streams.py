@@ -1,7 +1,5 @@
 """The backend of the streams. It is a cluster's, except that a reader waits here and not on the server."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

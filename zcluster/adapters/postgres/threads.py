@@ -1,7 +1,5 @@
 """A thread with a connection that serves a process's requests in order, in batches."""
 
-from __future__ import annotations
-
 import math
 import queue
 import threading

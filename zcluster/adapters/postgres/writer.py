@@ -5,8 +5,6 @@ connection the writer sends the same write again, and gets that outcome if the f
 explains how a batch gets into another writer's commit.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ After SIGTERM, or with `--finish`, it archives all that the cluster has, and exi
 Its ledgers and inventories, and the bases that it is uploading or verifying, lie in the cluster's `archiver/`.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

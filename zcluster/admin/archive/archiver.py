@@ -11,8 +11,6 @@ If the old content of an emptied target comes back, a restore chooses between th
 that is switched off and on again gets the writes made in between, if the log still has them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

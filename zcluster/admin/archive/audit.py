@@ -8,8 +8,6 @@ earlier are read when they appear or change.
 An unchanged object is read back at most daily, and the start of the newest base hourly. `pace` has the allowance.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence

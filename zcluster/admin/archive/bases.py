@@ -4,8 +4,6 @@ The slow part of each job runs in the background, one job at a time, so that log
 function that changes the head, and `step` calls that in the thread of the logs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial

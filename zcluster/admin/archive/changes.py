@@ -4,8 +4,6 @@ The commands in the log cannot tell what has changed: a comparison may have fail
 delete names no key. Memory holds one state, a few logs and the changes of one entry.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple

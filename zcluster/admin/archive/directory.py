@@ -6,8 +6,6 @@ creates the directory and its marker, and the archiver requires both.
 An object is written under a temporary name, synced, and then named, in the same way as a backup file.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path

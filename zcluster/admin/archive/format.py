@@ -9,8 +9,6 @@ before the head names it, and delete it only after the head has dropped it. The 
 so damage is never taken for a newer format. Times are milliseconds of the wall clock. This module does no I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple

@@ -9,8 +9,6 @@ A lost `head.json` is written again. Healing deletes nothing, and a loss can del
 success, the archiver audits what the latest state needs for at most 2 s, and always reads the start of its base.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from functools import partial
 from typing import Final, NamedTuple

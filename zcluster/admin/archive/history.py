@@ -1,7 +1,5 @@
 """Work out which moments an archive can restore, and where a wanted moment lies. This module does no I/O."""
 
-from __future__ import annotations
-
 import math
 import shlex
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What the archiver needs of its machine besides the log and the target. `__main__` has the real one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from typing import Any, Protocol, TypeVar

@@ -4,8 +4,6 @@ The file has one line of JSON for each object, and a later line replaces an earl
 without a line is only read back sooner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 There is one file for each target. It is synced before the target gets anything that it must vouch for.
 """
 
-from __future__ import annotations
-
 import hashlib
 import zlib
 from collections.abc import Sequence

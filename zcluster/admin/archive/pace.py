@@ -7,8 +7,6 @@ In 30 days, an archive in S3 makes about this many requests:
     always writing, up to 0.8 MB/s      1,040,000   120,000   1,700,000   520,000
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from zcluster.admin.archive.target import Target

@@ -12,8 +12,6 @@ a new server that the file leaves out. Before new credentials replace those of a
 and read the object CLUSTER_ID/probe.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from contextlib import suppress

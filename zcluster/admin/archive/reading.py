@@ -4,8 +4,6 @@ A missing or damaged object raises a DamagedBackup that names it. Any other Stor
 local disk, has failed, and says nothing about the archive.
 """
 
-from __future__ import annotations
-
 import re
 import tempfile
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """Changes a head so that it names what exists. Lost logs become an ordinary gap until they are back. No I/O here."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import NamedTuple
 

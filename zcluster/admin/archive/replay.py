@@ -4,8 +4,6 @@ The state at a time includes every entry whose time is not later. Memory holds t
 segments that the entries create go to a scratch directory, and leave it when a later entry drops them.
 """
 
-from __future__ import annotations
-
 import tempfile
 import warnings
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A base must be older than the retention by two clocks before it replaces what li
 time for which archivers have run. So neither a jump of the clock nor a long stop removes anything early.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

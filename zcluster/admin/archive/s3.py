@@ -7,8 +7,6 @@ far behind. A restore outlasts SlowDown and other transient failures for two min
 Foreign folders are never opened, but a name such as PREFIX//x makes the prefix unlistable until it is renamed.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

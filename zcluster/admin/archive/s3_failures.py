@@ -3,8 +3,6 @@
 obstore's text can quote a key or a token, so only the parts that match a pattern here are ever shown.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """A running cluster, as the archiver reads it: how far its log has come, and the committed entries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The place where an archive keeps its objects: a directory, or a prefix in an S3 bucket."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -6,8 +6,6 @@ Logs that are waiting for the target share one sync of the ledger and one head. 
 must not use the writer, except to read its attributes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from concurrent.futures import Executor, Future, wait
 from typing import Final

@@ -4,8 +4,6 @@ Each base is loaded and replayed up to the next one, whose state it must reach. 
 on from the next intact base. One state is in memory at a time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 

@@ -6,8 +6,6 @@ A kill or a lost answer between these steps is harmless: `resume` adopts a log t
 replaces a lost head by the ledger's copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ An entry is no write if it is a no-op, changes the members, or only registers se
 time of ttls and leases. Such entries are archived together with the next write. An expiry is a write.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

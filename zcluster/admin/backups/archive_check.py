@@ -1,7 +1,5 @@
 """Look at a cluster's archive for a few seconds, before a purge makes it the only copy."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Sequence
 from contextlib import closing

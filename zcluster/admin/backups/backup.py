@@ -7,8 +7,6 @@
 For data in PostgreSQL, `postgres_checkpoint` makes the checkpoint. `restore` creates a cluster from a backup.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import secrets

@@ -4,8 +4,6 @@ Keys are in memory, as in a node. Records go to a temporary file, a segment at a
 backup is written, so a slow reader of a pipe does not keep the server from vacuuming.
 """
 
-from __future__ import annotations
-
 import secrets
 import tempfile
 from collections.abc import Callable, Iterator

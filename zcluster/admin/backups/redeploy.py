@@ -6,8 +6,6 @@ The record has names, paths and options. It has no code and no environment varia
 texts, which may quote secrets.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The description of a cluster's deployed applications, for `zcluster apps`. It also works on a stopped cluster."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

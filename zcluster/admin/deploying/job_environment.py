@@ -8,8 +8,6 @@ the job runner replaces itself once by an exec that has the file's variables:
 Both starts thus expand the file from the same values, and `jobs run --reload` can drop a variable whose line is gone.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

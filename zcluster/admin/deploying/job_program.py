@@ -26,8 +26,6 @@ the module if the check of the forks fails. They read a package of over 300 modu
 of a port, they must not use what the warning names.
 """
 
-from __future__ import annotations
-
 import io
 import logging
 import multiprocessing

@@ -9,8 +9,6 @@ the supervisor (see `supervisor.deploy`) and runs its jobs, services and consume
 `zcluster jobs run` shares the functions here. Scheduling is in `zcluster.jobs`.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import os

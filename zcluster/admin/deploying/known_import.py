@@ -5,8 +5,6 @@ alone, because it may download a model or migrate a database. So the record hold
 same supervisor. Reading removes it, so a start that fails is followed by one whose import is alone.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`jobs run --reload`: notice that a source file has changed, and start the command again."""
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import sys

@@ -3,8 +3,6 @@
 A descriptor that cannot be examined counts as one of these.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -4,8 +4,6 @@ Each message and mark is in exactly one row, except for hidden heartbeats. A row
 say the same, or are folded.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 Both forms have the same rows. The words stand beside the columns, so that they need no abbreviations.
 """
 
-from __future__ import annotations
-
 import math
 import textwrap
 from bisect import bisect_left

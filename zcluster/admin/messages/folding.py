@@ -1,7 +1,5 @@
 """Shortens a diagram: rare rows stay with the rows around them, and runs of routine rows become one row each. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import groupby
 from typing import Final

@@ -3,8 +3,6 @@
 A thread empties the pipe at intervals, since waking for each note would take the processor from the nodes.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 from abc import ABC, abstractmethod

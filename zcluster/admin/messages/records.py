@@ -1,7 +1,5 @@
 """A recording's messages and marks. Times are milliseconds since it began, on the clock that all nodes share."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import msgspec

@@ -1,7 +1,5 @@
 """Chooses, folds and words the rows of a recording of tasks, for `drawing`. Pure."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -3,8 +3,6 @@
 Clients and tasks are numbered from 1, in the order in which they first appear.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final

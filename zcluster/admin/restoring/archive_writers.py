@@ -1,7 +1,5 @@
 """Find the clusters of this machine that write to an archive, and check that their writes arrive in it."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

@@ -16,8 +16,6 @@ cluster, and those of another cluster are refused. No epoch needs to be fenced. 
 its new name. If the data of its lost nodes turns up, it can be started there and read.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -4,8 +4,6 @@ The restored tokens are compared with those of the original cluster if it runs o
 those at the end of the archive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path

@@ -18,8 +18,6 @@ staging directory itself (`_move_files`).
 `backup` writes a backup. The machine of an archive comes from `archive.replay`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import shlex

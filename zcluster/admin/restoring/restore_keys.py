@@ -12,8 +12,6 @@ No read tells a present key's lease from a ttl. So the write of a key that expir
 store refuses for a key of a lease.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

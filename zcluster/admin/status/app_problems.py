@@ -3,8 +3,6 @@
 Like the problems of jobs, these are warnings: the cluster itself is sound, so its state does not change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The part of a status that concerns the archive."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import Struct

@@ -3,8 +3,6 @@
 Also here: settings that some processes do not have yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

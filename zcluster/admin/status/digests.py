@@ -1,7 +1,5 @@
 """Compare the digests that replicas have computed of their states."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

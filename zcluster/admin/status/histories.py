@@ -1,7 +1,5 @@
 """The problems of nodes that have applied different entries, and the ways out. `node.histories` finds them."""
 
-from __future__ import annotations
-
 from zcluster.admin.status.records import Status
 from zcluster.base.problems import DIVERGED, Fix, Problem, history_fixes
 

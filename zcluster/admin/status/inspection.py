@@ -1,7 +1,5 @@
 """The results of `inspect` and `verify`, which `admin.inspect` gathers."""
 
-from __future__ import annotations
-
 from msgspec import UNSET, Struct, UnsetType, field
 
 from zcluster.admin.status.plain import Record

@@ -4,8 +4,6 @@ A killed node only needs a start. A node that refuses its data, or whose disk ha
 removes the cause first. A node whose disk is full starts by itself once there is room.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The injected network faults that are in force, and the problems that describe them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain, combinations, product
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The HTML view of a cluster's status, for notebooks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 

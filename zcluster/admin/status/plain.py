@@ -3,8 +3,6 @@
 A record's fields are its JSON, and `--json` fields are released: rename or remove none.
 """
 
-from __future__ import annotations
-
 import base64
 import math
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ for the others, and for the replies of other releases. The senders are `supervis
 `node.observe.describe_node` and `tasks.router.queries`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The part of a status that concerns the servers of a cluster's data: PostgreSQL, or etcd and NATS. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Show an address without its password or token."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

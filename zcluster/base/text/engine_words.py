@@ -1,7 +1,5 @@
 """The terms of Raft and Paxos in text output. JSON output uses Raft's terms (`term`, `leader`) for both engines."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from zcluster.base.types import PAXOS, RAFT

@@ -4,8 +4,6 @@ Unescaped, such text can move a terminal's cursor, forge a row of a table, or re
 scripts and emoji stay as they are, and so do the joiners that they need (U+200C, U+200D).
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

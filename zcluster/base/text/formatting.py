@@ -1,7 +1,5 @@
 """Tables, sizes and counts as text. Columns are separated by two spaces, without borders, so scripts can cut them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

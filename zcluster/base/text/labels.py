@@ -3,8 +3,6 @@
 The viewer chooses the font, so widths are upper bounds: those of DejaVu Sans, the widest of the usual system fonts.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from zcluster.base.text.formatting import width as columns

@@ -4,8 +4,6 @@ A record of the cluster's log begins with its time, at the start of a line. Only
 formatter, so a program's handlers get each record unchanged.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from typing import Final

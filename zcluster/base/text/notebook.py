@@ -5,8 +5,6 @@ The views send no requests. The content of a tag is escaped unless it is `Html`,
 Only `Live` imports IPython.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Mapping
 from html import escape

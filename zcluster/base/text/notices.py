@@ -1,7 +1,5 @@
 """Tell the user of a program something that is no error."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 

@@ -3,8 +3,6 @@
 Each curve has a colour and a marker of its own. Long text is wrapped, and a tick without room gets no label.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from html import escape as escape_markup

@@ -10,8 +10,6 @@ A clause ends at a semicolon, comma, full stop, parenthesis or `·` that is outs
 `textwrap` and rich know none of this; the former also miscounts colour codes and wide characters.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from itertools import pairwise

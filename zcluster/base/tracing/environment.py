@@ -4,8 +4,6 @@ A process without a provider traces if OTEL_EXPORTER_OTLP_ENDPOINT or OTEL_EXPOR
 Otherwise it imports nothing of OpenTelemetry.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib import import_module

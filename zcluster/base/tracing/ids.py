@@ -3,8 +3,6 @@
 The SDK draws ids from `random`. A job that seeds it would repeat them, and each step would shift its numbers.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from contextvars import ContextVar

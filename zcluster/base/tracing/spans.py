@@ -29,8 +29,6 @@ The gateway's callers cannot invent names. A call of an unknown service or metho
 with parameters stands as `/{mount}`.
 """
 
-from __future__ import annotations
-
 import re
 import traceback
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Turn the options of a `bench` command into loads and variants. Bad input is refused before a cluster starts."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

@@ -1,7 +1,5 @@
 """The end of `bench kv`, `tasks` and `streams`: tables, warnings, files and the exit code, however it has ended."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import Enum, auto

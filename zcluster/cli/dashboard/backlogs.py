@@ -1,7 +1,5 @@
 """The recent history of each queue's and consumer group's backlog. It is recorded while a page asks for it."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ It reads the store's revision linearizably; the difference between two reads is 
 When "Send writes" is on, it writes one key instead, which also returns the revision.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

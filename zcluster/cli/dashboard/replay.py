@@ -6,8 +6,6 @@ events is assumed to have been as it is now. No event tells a follower's term, s
 leader or candidate as soon as it can hear that node.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final

@@ -7,8 +7,6 @@ Polling happens only on a page's request, and pages share responses. When a proc
 is history: nothing of it is reported as the present.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

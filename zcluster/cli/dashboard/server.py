@@ -15,8 +15,6 @@ pages and other users do not know, the Host must be this machine's own, and an O
 same. All but the page need the token in a header, which no form of another page can set.
 """
 
-from __future__ import annotations
-
 import json
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """Turn a status and events into the page's data, and define its buttons. This module is pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import permutations, product

@@ -3,8 +3,6 @@
 Its tasks only sleep, so they use no processor time. Some fail and are retried.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -3,8 +3,6 @@
 There may be more changes than fit in memory. Text is printed as it is found, and JSON waits in a file.
 """
 
-from __future__ import annotations
-
 import math
 import tempfile
 import time

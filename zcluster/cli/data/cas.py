@@ -1,7 +1,5 @@
 """The `cas` command, which compares and swaps a value."""
 
-from __future__ import annotations
-
 import click
 
 from zcluster.cli.main import LITERAL, verb

@@ -1,7 +1,5 @@
 """The `incr` command, which increments a stored number."""
 
-from __future__ import annotations
-
 import click
 
 from zcluster.cli.main import LITERAL, verb

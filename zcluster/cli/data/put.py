@@ -1,7 +1,5 @@
 """The `put` command, which stores a value."""
 
-from __future__ import annotations
-
 import sys
 
 import click

@@ -1,7 +1,5 @@
 """The `renew` command, which restarts a key's time to live."""
 
-from __future__ import annotations
-
 import click
 
 from zcluster.cli.main import LITERAL, verb

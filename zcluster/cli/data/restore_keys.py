@@ -1,7 +1,5 @@
 """`restore --keys`, which puts the keys with a prefix back into the running cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """The `ttl` command, which prints the time until a key expires."""
 
-from __future__ import annotations
-
 from zcluster.cli.main import LITERAL, verb
 from zcluster.cli.shared.app import App, pass_app
 from zcluster.cli.shared.values import key_argument, not_found, timeout_option

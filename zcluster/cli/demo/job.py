@@ -1,7 +1,5 @@
 """The demo's job. It has its own module so that workers import nothing else from the command line."""
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Final

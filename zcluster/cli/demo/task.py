@@ -1,7 +1,5 @@
 """The demo's task. It has its own module so that workers import nothing else from the command line."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

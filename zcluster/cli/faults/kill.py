@@ -1,7 +1,5 @@
 """The `kill` command, which sends a signal to processes of the cluster."""
 
-from __future__ import annotations
-
 import click
 
 from zcluster.cli.main import verb

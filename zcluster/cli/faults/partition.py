@@ -1,7 +1,5 @@
 """The `partition` command, which cuts the network between nodes, and the options of all network faults."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """The `pause` command, which freezes processes with SIGSTOP."""
 
-from __future__ import annotations
-
 from zcluster.cli.faults.kill import selector_argument
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app

@@ -1,7 +1,5 @@
 """The `power-cut` command, which imitates a power failure."""
 
-from __future__ import annotations
-
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app
 

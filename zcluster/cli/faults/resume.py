@@ -1,7 +1,5 @@
 """The `resume` command, which continues paused processes."""
 
-from __future__ import annotations
-
 import click
 
 from zcluster.cli.main import verb

@@ -1,7 +1,5 @@
 """The `slow` command, which delays a node's messages."""
 
-from __future__ import annotations
-
 import click
 
 from zcluster.cli.faults.partition import for_option, persist_option, say_end

@@ -1,7 +1,5 @@
 """The `down` command, which stops a whole cluster and can remove its data."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """The `ls` command, which lists all clusters."""
 
-from __future__ import annotations
-
 from zcluster.base.text.formatting import plain_table, size_text
 from zcluster.cli.main import verb
 from zcluster.cli.shared.app import App, pass_app

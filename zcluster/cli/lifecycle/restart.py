@@ -1,7 +1,5 @@
 """The `restart` command, which restarts nodes one at a time."""
 
-from __future__ import annotations
-
 import click
 
 from zcluster.base.text.escaping import escape

@@ -1,7 +1,5 @@
 """The `stop` command, which stops single nodes cleanly."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

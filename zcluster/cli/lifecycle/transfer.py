@@ -1,7 +1,5 @@
 """The `transfer` command, which hands the leadership to another node."""
 
-from __future__ import annotations
-
 import time
 
 import click

@@ -1,7 +1,5 @@
 """The `wait` command, which waits for a leader, a node, or a healthy or settled cluster."""
 
-from __future__ import annotations
-
 import time
 
 import click

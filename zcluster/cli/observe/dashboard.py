@@ -1,7 +1,5 @@
 """The `dashboard` command, which serves the web dashboard and opens it in a browser."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """The `messages` command, which records and draws what the nodes send each other."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any, Final

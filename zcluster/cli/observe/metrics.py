@@ -5,8 +5,6 @@
 zcluster_leader_changes_total{cluster="default",node="n1"} 2.0
 """
 
-from __future__ import annotations
-
 import click
 
 from zcluster.cli.main import verb

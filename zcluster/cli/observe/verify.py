@@ -1,7 +1,5 @@
 """The `verify` command, which compares the states of all replicas and has them check their files."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Print the result or the exception of a function that has run in another process."""
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """`--workers auto`: fit the number of workers to the cores that this process may use."""
 
-from __future__ import annotations
-
 import math
 from typing import Final, Literal
 

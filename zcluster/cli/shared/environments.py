@@ -1,7 +1,5 @@
 """Say that the Python environment of a cluster has been deleted, or is about to be."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

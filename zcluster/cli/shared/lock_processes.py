@@ -10,8 +10,6 @@ tree and then releases the lock. If the keeper dies, the front kills the tree at
 The command inherits an ignored SIGPIPE or SIGXFSZ only through `bin/zcluster`, because Python ignores both by itself.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -7,8 +7,6 @@ underscores. Not here: their ranges (`config.make_settings` checks those); here 
 so that the message can name the file or variable it came from.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import reprlib

@@ -1,7 +1,5 @@
 """Let SIGTERM and SIGHUP end a command as Ctrl-C does, so that it cleans up first."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 A word that begins with a dash is an option, unless it is `-`, a negative number, or follows `--`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Sequence

@@ -3,8 +3,6 @@
 Values are bytes. Text on the command line is stored as it was typed; without any, or with `-`, standard input is read.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

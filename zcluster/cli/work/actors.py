@@ -4,8 +4,6 @@ NAME   ID            CLASS        STATE    WORKER  PID    RESTARTS  AGE  MEMORY
 model  3fa1c09b27de  serve:Model  running  n1.w1   41207  0/3       2h   1.2G
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import click

@@ -1,7 +1,5 @@
 """The commands `gateway` and `tokens`."""
 
-from __future__ import annotations
-
 import logging
 
 import click

@@ -1,7 +1,5 @@
 """The `run` command, which runs a script against a cluster."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

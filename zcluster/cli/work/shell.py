@@ -1,7 +1,5 @@
 """The `shell` command, which opens a Python prompt that is connected to a cluster."""
 
-from __future__ import annotations
-
 import os
 import sys
 from types import ModuleType

@@ -1,7 +1,5 @@
 """The `submit` command, which runs one function on a worker."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The `undeploy` command, which stops deployed modules. It is also `jobs undeploy`."""
 
-from __future__ import annotations
-
 import click
 
 from zcluster.base.text.escaping import escape

@@ -1,7 +1,5 @@
 """`AsyncKV`, the asyncio facade of the key-value store. It mirrors `kv.blocking` call for call."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from operator import methodcaller

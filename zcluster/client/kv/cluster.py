@@ -5,8 +5,6 @@ operations, so the backends retry such operations briefly. If the cluster still 
 and name the nodes that run older code.
 """
 
-from __future__ import annotations
-
 import time
 import weakref
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ else that shuts down asynchronous generators), when the backend is closed or dro
 backend after the first loop was closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -7,8 +7,6 @@ it answers. So the holder always considers the lease expired before the cluster 
 pauses.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Generator

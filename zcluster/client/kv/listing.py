@@ -7,8 +7,6 @@ This is a *scan* (OP_SCAN). A cluster older than version 4 cannot pin a revision
 *plain* pages (OP_LIST), and each page may be read at a different revision.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from zcluster.base import wire

@@ -3,8 +3,6 @@
 The read uses a socket of its own. It bypasses the client's session, because the session would fail over to other nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final

@@ -5,8 +5,6 @@ not an error.) The frame is applied at most once, with no other client's operati
 reads bypasses the log.
 """
 
-from __future__ import annotations
-
 import builtins
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable

@@ -6,8 +6,6 @@
 Unlike in a pipeline, a failing operation undoes the others: nothing is applied, and `commit` raises its error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 

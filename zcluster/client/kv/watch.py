@@ -6,8 +6,6 @@ A reader may be arbitrarily slow. If the changes that it needs next have left th
 `Compacted`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import deque

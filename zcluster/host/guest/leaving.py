@@ -11,8 +11,6 @@ The changes for signals stay in four cases: a thread other than the main one clo
 in the middle of a call, the program uses gevent, or another library has replaced `_signal.signal` since.
 """
 
-from __future__ import annotations
-
 import atexit
 import weakref
 from collections.abc import Callable

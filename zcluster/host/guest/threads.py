@@ -31,8 +31,6 @@ Portable mode has one that watches for the exits of processes. The threads `zclu
 because a named actor may log after its client has closed.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

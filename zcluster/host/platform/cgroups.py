@@ -1,7 +1,5 @@
 """The limits and counters of control groups. Where the system has no such files, there are none."""
 
-from __future__ import annotations
-
 import math
 import mmap
 import os

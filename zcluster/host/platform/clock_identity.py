@@ -1,7 +1,5 @@
 """Whether two processes read the same monotonic clock."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 import time

@@ -1,7 +1,5 @@
 """Records, constants and functions that are the same in both modes."""
 
-from __future__ import annotations
-
 import errno
 import math
 import select

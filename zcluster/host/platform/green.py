@@ -4,8 +4,6 @@
 epoll descriptor can itself be waited for, so a greenlet leaves the waiting to gevent and then reads the events.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import sys

@@ -1,7 +1,5 @@
 """Calls into the C library, for functions that this build of Python lacks. All raise OSError."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import sys

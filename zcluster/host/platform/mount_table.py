@@ -3,8 +3,6 @@
 Only portable mode without /proc asks psutil, because on Linux psutil prefers /etc/mtab, which may be outdated.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

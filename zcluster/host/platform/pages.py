@@ -4,8 +4,6 @@ Linux 6.7 and later can write-protect pages and lift the protection at the first
 (`userfaultfd` in asynchronous mode); the `PAGEMAP_SCAN` ioctl then lists the pages that were written.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import struct

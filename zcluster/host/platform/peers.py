@@ -5,8 +5,6 @@ the other's user. In portable mode it stands for a socket file in a private dire
 way, and `connect` tries both.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """The identity of a process, from Linux's /proc. Portable mode reads it while pyfakefs hides /proc from psutil."""
 
-from __future__ import annotations
-
 from zcluster.host.guest.unfaked import open, os
 from zcluster.host.platform.common import Stat
 

@@ -1,7 +1,5 @@
 """One short use of each facility, for `zcluster doctor`. A trial returns whether it worked, or raises OSError."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Take the snapshot of this process. `import zcluster` may load this module, so it imports only cheap ones."""
 
-from __future__ import annotations
-
 import sys
 
 import zcluster

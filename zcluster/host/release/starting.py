@@ -5,8 +5,6 @@
 The child inherits a file without a name that holds the snapshot, and runs the importer at its beginning.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

@@ -5,8 +5,6 @@ are therefore read and changed in small requests, with a pause after each. Each 
 is interrupted can simply be repeated.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence

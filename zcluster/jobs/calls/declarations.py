@@ -4,8 +4,6 @@ A job runner stores them when it starts, and nothing deletes them. So they also 
 undeploy, and after a restore. All other options take effect when a job runner claims the job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Mapping
 from contextlib import suppress
 from functools import partial

@@ -4,8 +4,6 @@ Ids are made before anything is sent, and every write compares what it has read.
 be repeated, and a read shows what became of it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import chain, islice

@@ -1,7 +1,5 @@
 """Finding the job that holds the `id` or the `unique` text of a new one, as steps."""
 
-from __future__ import annotations
-
 from zcluster.client.steps import Steps
 from zcluster.errors import Conflict
 from zcluster.jobs.calls.overview import read

@@ -1,7 +1,5 @@
 """Deleting the data and the signals of jobs whose record is gone, as steps. See `retention` for how they arise."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from functools import partial
 from typing import Any, Final

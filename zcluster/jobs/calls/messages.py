@@ -15,8 +15,6 @@ had only one. A name cannot contain a tab. After a restart of the job, each valu
 Each send also sets the job's signal for that name, which wakes it. A workflow deletes the signal before it waits again.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A small queue is counted from its records. For a large one, the senior job runner's summary stands in.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ There is no index: the client reads every record and does the matching itself. A
 a search runs no code of the jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Finding, following and changing single jobs, as steps that `client` drives in a thread and `aio` in an event loop."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -1,7 +1,5 @@
 """Describing the steps of a workflow from what its runs have stored. As steps. Stored pickles are never loaded."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

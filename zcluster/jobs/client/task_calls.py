@@ -1,7 +1,5 @@
 """A Django task as the argument of `enqueue` and `enqueue_many`, which store its calls under its job's name."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -10,8 +10,6 @@ The set-up is a service's constructor, or `on_start` in a service or consumer. I
 leaves a transaction open, it is replaced with a warning. Its temporary tables, settings and advisory locks are lost.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -4,8 +4,6 @@ So all that can be told later is whether the same transaction is still open. Pos
 first write or row lock. In SQLite, a savepoint marks the transaction.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 import weakref

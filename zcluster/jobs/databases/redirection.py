@@ -4,8 +4,6 @@ Django makes test databases only for the aliases that tests declare, so a runner
 clusters of zcluster's fixtures, and for any other while Django's test environment is on.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

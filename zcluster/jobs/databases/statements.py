@@ -3,8 +3,6 @@
 Django and SQLAlchemy run it themselves, so that they begin their transaction and learn of an error.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress

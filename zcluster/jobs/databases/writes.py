@@ -1,7 +1,5 @@
 """The uncommitted writes of a block of code, and the rule that tells a write from a read."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextvars import ContextVar

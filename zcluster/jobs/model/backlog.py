@@ -10,8 +10,6 @@ After the clock was set back, some records are *misdated*: they were written in 
 wrong, so they stay as they are. Each of their durations also gets a `Countdown`, and new jobs line up behind them.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterator, Mapping

@@ -3,8 +3,6 @@
 The decorator only attaches a `JobSpec` to the function, which stays an ordinary function.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import sys

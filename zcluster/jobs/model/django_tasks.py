@@ -1,7 +1,5 @@
 """Recognizing Django's tasks and their metadata, without importing Django. `zcluster.django` does the rest."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from typing import Any, Final, Protocol

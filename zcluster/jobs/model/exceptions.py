@@ -4,8 +4,6 @@ An exception may hold anything, such as invalid Unicode or an open connection. N
 stored.
 """
 
-from __future__ import annotations
-
 import traceback
 from typing import Final
 

@@ -3,8 +3,6 @@
 They follow from the changes of the jobs' records, so the senior job runner also counts the work of the others.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Container, Mapping
 

@@ -1,7 +1,5 @@
 """The reports about jobs and queues that users see. Pure. Times are seconds since the epoch, or None."""
 
-from __future__ import annotations
-
 from typing import Any, Final, Literal
 
 import msgspec

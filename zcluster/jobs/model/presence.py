@@ -9,8 +9,6 @@ looks for the run's. So either the run does not start, or the successor waits fo
 Marks prove nothing about another host. So where hosts share a store, a job runner's record names its *site*.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import weakref

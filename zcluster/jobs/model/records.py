@@ -29,8 +29,6 @@ are nanoseconds since the epoch, and 0 stands for none.
 This module defines format 1. A job runner leaves a job of a newer format alone, and reading it raises `FormatTooNew`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from hashlib import blake2b

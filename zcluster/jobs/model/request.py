@@ -1,7 +1,5 @@
 """A new job, from the arguments of `enqueue` to the keys that store it. Nothing here talks to the store."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -9,8 +9,6 @@ A job is normally deleted with its data, in one transaction. If it has more data
 After a crash in between, the signal leads a job runner, a purge or a client in need of room to the remaining data.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from zcluster.jobs.model import records

@@ -8,8 +8,6 @@ when the clocks change, with or without a field for seconds:
     minute or hour begins with a star   is left out              counts in both passes
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final, NamedTuple

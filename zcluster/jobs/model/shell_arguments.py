@@ -7,8 +7,6 @@ the value does not, or if the parameter is a Decimal. A job stores the texts in 
     texts: [[text or None for each positional argument, ...], {keyword: text, ...}]
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal

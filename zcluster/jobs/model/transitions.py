@@ -19,8 +19,6 @@ A job with compensations does not become failed or cancelled at once. It is *und
 other job, but its runs call the compensations, until one of them returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple, Protocol

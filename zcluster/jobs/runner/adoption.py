@@ -17,8 +17,6 @@ A job runner is also an adopter wherever another one runs a function whose `conc
   runners, but a busy one can keep the others waiting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 

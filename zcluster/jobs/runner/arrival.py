@@ -7,8 +7,6 @@ back by `retry()` and its claim has just been given back, a job runner that star
 key are ordered by the enqueuing programs' clocks. Leases, `concurrency` and `unique` depend on no clock.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from zcluster.jobs.model import records

@@ -1,7 +1,5 @@
 """The place where the loops of one job runner show each other their queues; see `neighbours`. Safe for any thread."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

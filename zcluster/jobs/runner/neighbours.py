@@ -8,8 +8,6 @@ of the others, its *neighbours*. A view may be outdated, so a claim that relies 
   * The claim of an adopted job (see `adoption`) compares the `paused` key of its function's queue.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from typing import NamedTuple
 

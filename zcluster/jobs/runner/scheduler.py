@@ -21,8 +21,6 @@ Rules:
     its schedules and cancels its expired jobs. `versions` says which of the hosts may claim a job.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import Counter

@@ -16,8 +16,6 @@ wait before a lost host's jobs and partitions are taken over. If the store itsel
 default `job_lease_seconds`, every host stops its jobs.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator, Mapping
 from functools import partial

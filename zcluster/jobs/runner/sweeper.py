@@ -8,8 +8,6 @@ The options with which a job last ran decide. A child stays while its parent exi
 for the parent's `keep`, unless it is purged or room is needed.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterable, Iterator, Mapping

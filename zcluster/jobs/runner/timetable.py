@@ -7,8 +7,6 @@ If the clock is set back past several times of a schedule, the schedule is *rewo
 remembers where it was, so that no job is made only because a clock that was behind jumps forward again.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress

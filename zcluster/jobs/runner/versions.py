@@ -21,8 +21,6 @@ equal. ABSENCE_MAX is 30 seconds, so the jobs of a host with another version wai
 after its loss is that much later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

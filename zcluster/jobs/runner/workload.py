@@ -4,8 +4,6 @@ A run follows its job's record. It starts once the record names this job runner,
 `RunState` names the states of a run, and `TRANSITIONS` lists the events that change them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Final, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """The protocol of an awaited message or child's end, which blocking waits and those of a branch share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

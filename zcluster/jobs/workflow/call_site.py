@@ -4,8 +4,6 @@ A sleep that is not awaited must end the run at its call, whereas an awaited one
 caller knows which it is. Nothing but that instruction is read. If a helper returns the result, its caller decides.
 """
 
-from __future__ import annotations
-
 import sys
 from dis import opmap
 from enum import Enum, auto

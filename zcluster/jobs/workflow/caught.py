@@ -11,8 +11,6 @@ exception may be the workflow's answer to the failure. The mark also ends if all
 no fallback has had its effect. The same holds for the steps inside a step, and the tries of that step.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections import deque
 from dataclasses import dataclass

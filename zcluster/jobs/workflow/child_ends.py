@@ -8,8 +8,6 @@ its own compensations. Other children are never cancelled, and neither is a job 
 saga has ended at a child, it may have been about to await them too. It then waits while they run or are ready to.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from functools import partial

@@ -6,8 +6,6 @@
 A failure is stored like that of a step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -9,8 +9,6 @@ the failure was handled or is the outcome of such a retry. So one retry covers a
 workflow does this itself, so the order in which a user retries parents and children does not matter.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

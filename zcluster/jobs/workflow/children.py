@@ -4,8 +4,6 @@ The step holds [queue, id]. If another job has the child's `id` or `unique` text
 `child_results` waits for a child, and `child_retries` runs a failed one again.
 """
 
-from __future__ import annotations
-
 import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence

@@ -12,8 +12,6 @@ Until a restarted job begins a step or a wait, a cancellation counts as one just
 inherited compensations of other names. Any later, they would undo finished work.
 """
 
-from __future__ import annotations
-
 import inspect
 import time
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ No timeout counts the time for which a saga is held; see `threads`. That time is
     outcome/pause EPOCH START held    its Span
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final, NamedTuple
 

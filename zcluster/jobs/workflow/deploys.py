@@ -16,8 +16,6 @@ IS_EARLY says that the workflow has begun on release 0.12.0 or earlier, which ha
 such a workflow. It then goes on sharing the steps of helpers (`step_names`), and may block under a timeout (`waits`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -3,8 +3,6 @@
 Pickles would not do. They differ for equal values, and making one runs the program's code, such as a lazy query.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from datetime import date, time, timedelta

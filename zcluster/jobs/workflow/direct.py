@@ -1,7 +1,5 @@
 """`current_job`, and the `Run` of a job function that is called directly, as in a unit test."""
 
-from __future__ import annotations
-
 import inspect
 import itertools
 import os

@@ -5,8 +5,6 @@ A hook is called by a job of its own, which the job runner stores in the same tr
 because the original may have been retried by the time the hook runs.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from contextlib import suppress

@@ -20,8 +20,6 @@ once a later call has got a message of that name. After a fallback has succeeded
 step has succeeded since.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from dataclasses import dataclass

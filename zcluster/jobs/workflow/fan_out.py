@@ -1,7 +1,5 @@
 """Waking a workflow less often while it collects the results of many children."""
 
-from __future__ import annotations
-
 import time
 from typing import Final, NamedTuple
 

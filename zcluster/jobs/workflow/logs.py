@@ -9,8 +9,6 @@ logs the rest, such as a timeout or a lost process, when it stores the outcome.
 reported.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterable, Iterator, Mapping

@@ -8,8 +8,6 @@ own standard streams. Their output goes on unchanged, and each whole line of a j
 The supervisor rotates that file like any other log. Output never enters the store, so it cannot fill it.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

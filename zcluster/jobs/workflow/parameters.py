@@ -5,8 +5,6 @@ stored declaration. If there was neither, a workflow stores them at its first st
 them from the next job runner that starts; see `declarations`.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from zcluster.jobs.model import records, shell_arguments

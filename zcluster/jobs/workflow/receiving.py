@@ -1,7 +1,5 @@
 """Taking the values that `Job.send` has left for a workflow. `calls.messages` describes their keys."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -23,8 +23,6 @@ A new process is expensive, so one whose threads end within SETTLE_S returns to 
   `client.jobs.run`, a worker's process belongs to the program instead, and ends when that closes its clients.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -4,8 +4,6 @@ A workflow that has begun on release 0.12.0 or earlier may rely on an exception:
 result. It keeps that to its end, with a warning; see `deploys`.
 """
 
-from __future__ import annotations
-
 from zcluster.errors import Conflict, InvalidInput
 from zcluster.jobs.model.records import StepRecord
 from zcluster.jobs.options import checked_name

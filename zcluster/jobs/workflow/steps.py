@@ -9,8 +9,6 @@
 A step that has succeeded never looks like a failed one. If its result cannot be stored or read, the job is halted.
 """
 
-from __future__ import annotations
-
 import inspect
 import operator
 import sys

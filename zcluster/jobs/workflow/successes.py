@@ -1,7 +1,5 @@
 """The record of which call has stored a step's result."""
 
-from __future__ import annotations
-
 import msgspec
 
 from zcluster.jobs.workflow.journal import Journal

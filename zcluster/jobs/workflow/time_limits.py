@@ -1,7 +1,5 @@
 """The `timeout` of each try of a step."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable

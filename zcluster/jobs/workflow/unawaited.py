@@ -5,8 +5,6 @@ a plain function has run no such step        the job fails at its end
 otherwise                                    a warning, because a workflow may prepare steps and need only some
 """
 
-from __future__ import annotations
-
 import inspect
 import weakref
 from collections.abc import Callable, Coroutine

@@ -9,8 +9,6 @@ uncommitted writes is rolled back, and the job halts. Of a driver's connections,
 Steps that use one connection side by side are judged when the last of them ends, and the stored ones are then deleted.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress

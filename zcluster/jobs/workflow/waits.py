@@ -1,7 +1,5 @@
 """Waits that hold up the whole workflow, and what they have in common with those that do not."""
 
-from __future__ import annotations
-
 import time
 from datetime import datetime, timedelta
 from typing import Any

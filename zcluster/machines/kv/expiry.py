@@ -1,7 +1,5 @@
 """The operations on leases and ttls. `leases` holds their records, and `node.kv.leases` counts their time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from types import NoneType
 from typing import Any

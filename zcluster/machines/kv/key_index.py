@@ -1,7 +1,5 @@
 """The store's keys in sorted order, for listings. The index is local to a replica and never shows in results."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from typing import Final

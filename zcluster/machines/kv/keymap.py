@@ -12,8 +12,6 @@ A dict from str to bytes holds nothing that the garbage collector must visit, wh
 order of insertion, so `KeyIndex` finds new keys at its end, at no cost to writers (`index_new_keys`).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import compress, islice, repeat

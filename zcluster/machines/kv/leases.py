@@ -12,8 +12,6 @@ tell the next leader how much of each ttl is left (`node.kv.ttl_clock`). All rec
 the same on all replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, Final

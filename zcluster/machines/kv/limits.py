@@ -5,8 +5,6 @@ starts with the limits that its cluster was created with (`ClusterSpec.initial_s
 changes them. Checkpoints hold the limits in force. `node.kv.duties.LimitsDuty` proposes the changes.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from zcluster.config import Settings

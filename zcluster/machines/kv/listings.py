@@ -4,8 +4,6 @@ Keys are ordered by code point, which is also the order of their UTF-8 bytes. In
 once (`*_at_once`). A query may be deferred with `NotNow` until the index has caught up (`*_soon`).
 """
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect_left
 from itertools import accumulate, chain, islice, repeat

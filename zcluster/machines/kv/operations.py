@@ -3,8 +3,6 @@
 Clients import this module too, so it imports nothing else of the store.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final, NamedTuple
 
 from zcluster.base import wire

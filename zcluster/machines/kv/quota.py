@@ -1,7 +1,5 @@
 """The size of the store and its quota. Both follow from the log alone, so all replicas refuse the same writes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ is still the right one. Before the store overwrites or deletes such a value ahea
 value to `Scans.preserve`. A scan therefore costs memory only for keys that change while it runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import heappop, heappush, merge
 from itertools import chain, groupby, islice

@@ -1,7 +1,5 @@
 """The store's sections of a checkpoint. `machines.snapshot` describes their layout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, NamedTuple
 

@@ -5,8 +5,6 @@ The revision counts changes of keys: every put, append and increment, and a dele
 version 3 have no revisions, so older values count as written by the last revision before that version (`floor`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from operator import itemgetter
 from struct import Struct

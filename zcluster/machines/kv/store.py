@@ -3,8 +3,6 @@
 The handlers are in `values`, `expiry`, `listings` and `transactions`. All of them work on one `StoreState`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from functools import partial
 from hashlib import blake2b

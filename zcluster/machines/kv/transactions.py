@@ -1,7 +1,5 @@
 """Transactions: compare, then run one of two lists of operations, all or nothing."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The operations on single keys. Bad input gives the result `[code, text]`, never an exception."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from zcluster.base.wire import (

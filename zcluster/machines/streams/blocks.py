@@ -13,8 +13,6 @@ its sections of a checkpoint and the answer to a reader all have this form. A *s
 The storage of owned files adds the checksums, and verifies them at each read.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator

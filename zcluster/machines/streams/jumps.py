@@ -11,8 +11,6 @@ record also has the same ones before it.
 Clients import this module too.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -21,8 +21,6 @@ Records are read with a request of the kind `wire.FETCH`, because the answer may
 Clients import this module too, so it imports nothing of the service.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Final
 
 import msgspec

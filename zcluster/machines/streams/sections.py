@@ -10,8 +10,6 @@ kind 6  jumps       [jump, ...]                     see `jumps`; left out if the
 kind 7  last jump   its revision                    left out if there was none
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

@@ -6,8 +6,6 @@ What cannot be undone, which is sealing and retention, waits until the change is
 Sealing follows from the log alone, so a stream segment has the same name and bytes on every replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final, Self

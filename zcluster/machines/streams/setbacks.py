@@ -13,8 +13,6 @@ A restore adds a *pause*, so that the time since the backup does not count for `
 from 0 to 0 that was made up by a jump of that time, so all earlier records count as later by it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

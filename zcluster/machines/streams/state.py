@@ -9,8 +9,6 @@ must not read files, so a row divides its segment into *spans*, and retention re
 with its last span.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from itertools import accumulate, chain, pairwise

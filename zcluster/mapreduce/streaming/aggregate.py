@@ -1,7 +1,5 @@
 """The reducer `aggregate`. Each key has the form FUNCTION:NAME, and gives one record with the key NAME."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections import Counter

@@ -1,7 +1,5 @@
 """The map and reduce steps of a streaming job, which are commands as in Hadoop Streaming."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import os

@@ -1,7 +1,5 @@
 """Keys and values in lines of bytes, and the options of KeyFieldBasedPartitioner and KeyFieldBasedComparator."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from decimal import Decimal

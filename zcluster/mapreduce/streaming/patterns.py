@@ -4,8 +4,6 @@ They add three things to those of `find_files`: commas between paths, `{a,b}`, a
 character ordinary.
 """
 
-from __future__ import annotations
-
 import glob
 import os
 import re

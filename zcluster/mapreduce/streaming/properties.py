@@ -4,8 +4,6 @@ A property is one of four kinds: supported; harmless, because it only tunes a Ha
 Hadoop's prefixes; or refused. Scripts see the first three kinds in their environment.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Check the request for a streaming job, and run it on a pool."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

@@ -3,8 +3,6 @@
 One thread serves a script's three pipes with `poll`, so no order of reading and writing can deadlock.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import select

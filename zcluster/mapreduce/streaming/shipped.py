@@ -1,7 +1,5 @@
 """The files and archives that a job places in its scripts' working directory (--file, --archive)."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

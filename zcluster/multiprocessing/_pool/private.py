@@ -4,8 +4,6 @@ A cluster inherits its environment and its resource limits from the program, so 
 changed them.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import resource

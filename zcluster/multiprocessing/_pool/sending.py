@@ -7,8 +7,6 @@ The quick calls of an `imap` wait in a queue while the workers have enough tasks
 like that of an executor's `map`, which the router may split (`tasks.cuts`). The channel's lock guards the state.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections import deque
 from collections.abc import Callable

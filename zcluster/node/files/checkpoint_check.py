@@ -1,7 +1,5 @@
 """Verify the newest checkpoint in the background if the replica suspects damage (see `snapshots.Checkpoints`). Pure."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

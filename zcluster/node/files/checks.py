@@ -1,7 +1,5 @@
 """Read whole files, so that damage is repaired before a reader needs them: on request, and in the background. Pure."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -3,8 +3,6 @@
 The loop performs these writes and reads through `keeper.NodeFiles`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 

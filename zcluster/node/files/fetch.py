@@ -10,8 +10,6 @@ pieces may come from different peers. Each file has one request under way, and s
 The sockets are in `connections`. The module `repairs` answers requests and writes the files.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Final

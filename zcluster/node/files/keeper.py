@@ -1,7 +1,5 @@
 """`NodeFiles` carries out a replica's effects on files. It is the loop's entry point to this package. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path

@@ -3,8 +3,6 @@
 One thread writes and deletes files, so writes and deletions happen in the order of the calls. The other thread reads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Protocol, TypeVar
 

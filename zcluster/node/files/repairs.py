@@ -4,8 +4,6 @@ a read fails --> damaged --> fetched from a peer --> written --> the waiting rea
                                +-- every peer's copy is damaged too --> lost: the waiting reads fail
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from functools import partial

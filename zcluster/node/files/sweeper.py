@@ -5,8 +5,6 @@ two more checkpoints have been written. A *sweep* is one pass that deletes unuse
 no unused file is left, so an idle node does not wake up to sweep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path

@@ -6,8 +6,6 @@ A *feed* holds only the changes of its own prefix. So changes of other keys cost
 unread changes only if all feeds together exceed `watches.FEEDS_BYTES_MAX`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Iterator

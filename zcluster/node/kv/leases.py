@@ -32,8 +32,6 @@ alive stays in its list and is moved only when that list is due, so a keep-alive
 The replicated side of leases is in `machines.kv.leases`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from heapq import heapify, heappop, heappush
 from typing import Any, Final

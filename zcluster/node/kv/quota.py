@@ -4,8 +4,6 @@ Replicas must refuse the same writes, so the quota in force is replicated state.
 that its own settings and memory give, and proposes OP_QUOTA if they differ.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -8,8 +8,6 @@ watchers are served from the retained small values, and from the values that the
 replicated nor written to disk. Its size is bounded, and it is emptied after a minute without evictions.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple

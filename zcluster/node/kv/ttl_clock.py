@@ -10,8 +10,6 @@ the time that the successor has counted. A tick assigns deadlines only to the tt
 read its clock, so no deadline is too early either.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from zcluster.base import wire

@@ -1,7 +1,5 @@
 """The registration of the streams with a replica; see `node.features`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from zcluster.config import Settings

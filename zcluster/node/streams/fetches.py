@@ -9,8 +9,6 @@ stream's id, unless the request would be refused. This is safe because committed
 so a stale leader can only delay them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final

@@ -4,8 +4,6 @@ Retention by size and by consumption needs no leader-only work, since the servic
 commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -11,8 +11,6 @@ must have no effect anywhere. The model keeps every version of every key with it
 later.
 """
 
-from __future__ import annotations
-
 import copy
 import re
 from abc import ABC, abstractmethod

@@ -6,8 +6,6 @@ A node repairs missing files from its peers, which would hide a file that it has
     at the end      every node has repaired the files of its state, and has deleted all others
 """
 
-from __future__ import annotations
-
 import zlib
 
 from zcluster.base.owned_files import OwnedFile

@@ -23,8 +23,6 @@ chosen before it.
                              replicas may stop
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

@@ -4,8 +4,6 @@ A position is a revision, or a record's stream id, offset and origin. It must na
 history of the cluster. Two cases are excused: a cluster version without jumps, and a world with a wrong wall clock.
 """
 
-from __future__ import annotations
-
 from zcluster.base import wire
 from zcluster.base.types import Index
 from zcluster.sim.checkers.applied import SINCE, AppliedLog, KeyValueModel

@@ -21,8 +21,6 @@ operation is judged by the log of the life in which it was answered: that of its
 another began, a later one. What is true across lives is judged by `lineage`: a history without all that was undone.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import Any, Final, NamedTuple
 

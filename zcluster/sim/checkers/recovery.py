@@ -11,8 +11,6 @@
 The same rules hold for real starts and for rehearsed ones (`world.rehearsal`).
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from zcluster.base.types import KIND_FRAMES, HardState, Index, Term, WriteBatch

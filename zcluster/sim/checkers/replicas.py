@@ -32,8 +32,6 @@ Membership: which configurations the logs hold, and that each may follow the one
 After a power cut in a weak durability mode the entries after `stable` may change (`power_cut`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 

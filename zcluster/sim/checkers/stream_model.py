@@ -7,8 +7,6 @@ Retention by age and by size removes records in coarse steps, so the model does 
 keeps two bounds: the records below `first` are certainly gone, and those from `first_max` on are certainly there.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping
 from operator import attrgetter

@@ -9,8 +9,6 @@ linearizable one, whether a copy or the cluster has answered it.
                      show that result to a watch or a weaker read, which linearizability alone does not cover
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

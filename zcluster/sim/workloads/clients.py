@@ -6,8 +6,6 @@ go through the simulated network. Now and then one is reported as unsent, as by 
 the answers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any, Final, NamedTuple, Protocol

@@ -4,8 +4,6 @@ The sockets of `client.lanes` are left out. Every attempt is adopted, also one w
 the usual silence, or early, as when a signal interrupts its caller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 

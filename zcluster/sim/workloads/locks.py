@@ -10,8 +10,6 @@ client, as `client.steps.run` does on that of a program.
     fencing          nothing that an earlier holder writes is applied after a write of a later holder
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial

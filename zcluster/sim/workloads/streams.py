@@ -11,8 +11,6 @@ stream as it was at one moment of the log:
 Once the faults have healed, each reader reads all streams from beginning to end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from random import Random

@@ -16,8 +16,6 @@ The model of the log supplies the truth (`applied`). Where a power cut may have 
 another cluster takes the place of this one, tenants begin anew.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import suppress

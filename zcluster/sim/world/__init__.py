@@ -21,8 +21,6 @@ The modules of this package are the things in a world:
     restores        takes backups, and replaces a cluster by one that is restored
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import random

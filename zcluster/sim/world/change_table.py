@@ -11,8 +11,6 @@ modules that handle the file, `cached_reads.writer` and `cached_reads.reader`, a
 A restored cluster has another file. Processes that run older code never touch the file.
 """
 
-from __future__ import annotations
-
 from zcluster.transport.cached_reads.table import RETIRED, TABLE_BYTES, Column
 
 

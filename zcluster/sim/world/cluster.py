@@ -8,8 +8,6 @@ pause, and a power cut. Only a power cut changes the boot id, and only then may 
 data. The simulated kernel tells survivors of a process's exit, late or never, and answers their questions about it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

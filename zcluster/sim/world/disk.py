@@ -14,8 +14,6 @@ Two views of everything: `current` is what the process sees (the page cache), `d
 Which damage is fair, so that a quorum keeps a good copy, is decided in `faults`, not here.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable, Sequence

@@ -12,8 +12,6 @@ every voter. So no disk is damaged until that election is over, and no power is 
 Where members change, see `operator`.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable
 from random import Random

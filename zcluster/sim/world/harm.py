@@ -3,8 +3,6 @@
 Every kind leaves evidence that a correct replica can find. Whether the cluster can survive it is decided by the caller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from random import Random

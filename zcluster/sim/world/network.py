@@ -4,8 +4,6 @@ Replicas are addressed by their ids, clients by CLIENTS + number. A message that
 would arrive, is lost. Links of checkpoints (`stream`) are connections: in order, never twice, lost only by a cut.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from random import Random
 from typing import Any, Final, NamedTuple

@@ -11,8 +11,6 @@ replica that lost its disk never votes again, so each election needs a majority 
 copy of every committed entry.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

@@ -10,8 +10,6 @@ The judge is `checkers.recovery`. A rehearsal adds the rules that need to know t
 checkpoint and a bad frame that the checkpoint covers cost no entry.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import count
 from pathlib import Path

@@ -14,8 +14,6 @@ loss of any one node, also if each write takes several election timeouts.
 configuration keeps a quorum without it. For power cuts the rules of `faults` hold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from random import Random

@@ -4,8 +4,6 @@ Such a member keeps its partitions, since a key's records must stay in order. Th
 The member deletes the report at its next refresh, so one that arrives late does not stay.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each reads the group's keys before it describes the stream. Stream ids never com
 the later description certainly belongs to a deleted stream.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime

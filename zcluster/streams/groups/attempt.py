@@ -17,8 +17,6 @@ returns then commit nothing, also in later calls. Without `through`, these rules
 The recipes run one at a time, under the lock of the group's handle. The other methods are for any thread.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

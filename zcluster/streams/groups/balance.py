@@ -11,8 +11,6 @@ rules keep partitions from waiting for it:
 The partitions that a busy member already holds are not this module's concern; see `layout.SlowBatch`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import takewhile

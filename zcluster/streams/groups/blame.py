@@ -10,8 +10,6 @@
 `member` gathers the evidence, and `partition` stores the verdict.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """How a member gives up a record that has no attempt left. `letters` keeps those that must wait for room."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The parts of groups and batches that never wait, and so are the same for threads and event loops."""
 
-from __future__ import annotations
-
 import operator
 import weakref
 from bisect import bisect_left

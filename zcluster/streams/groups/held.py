@@ -4,8 +4,6 @@ A write is *fenced*: its transaction compares the stored positions of its partit
 has taken one of them. To *forget* a partition is to drop it from memory, whatever the store says about its holder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, NamedTuple

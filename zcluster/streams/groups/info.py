@@ -1,7 +1,5 @@
 """The description of a group, for programs, the command line, the dashboard and the metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Reading a group's lag for a `Trend`, with the reason for it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -19,8 +19,6 @@ A position counts only if it has the generation of the settings, so one write mo
 proves that a stopped group has stayed stopped.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping

@@ -9,8 +9,6 @@ STREAM is the stream of dead letters. The keys belong to no group, so they outla
 ORIGIN names that group (see `origins`); earlier releases leave it out.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Final
 from urllib.parse import quote, unquote

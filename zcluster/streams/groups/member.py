@@ -12,8 +12,6 @@ so that its other partitions need not wait.
 `Member` orders the work of five parts: `held`, `membership`, `unconfirmed`, `dead_letters` and `absence`.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Callable

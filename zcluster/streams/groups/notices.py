@@ -8,8 +8,6 @@ A notice carries no data. It sets a flag and then the wake-up, and the member cl
 flags, so none is lost. An error is a notice too: the member's next request raises it, or shows that it has passed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Protocol
 

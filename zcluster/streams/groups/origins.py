@@ -7,8 +7,6 @@ A run ends where the next one begins, so a stream that one group fills needs two
 letters before the first run, as those of earlier releases, have no known origin. ID is that of the stream of letters.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from functools import partial
 from typing import Any, Final, NamedTuple

@@ -11,8 +11,6 @@ Under `retry="split"`, a failed batch is cut in the middle, and the suspects com
 single record counts as a try. So halving uses no attempt, and a member that ignores the cuts blames no good record.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from operator import attrgetter

@@ -7,8 +7,6 @@ count of them (`layout.Replay`). So a letter is replayed once, wherever the call
 the same time. No other group reads that stream, and it drops what the group has committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple

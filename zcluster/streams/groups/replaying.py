@@ -4,8 +4,6 @@ While the group's replay stream has records, the member contains a second one fo
 the partitions that the first holds, so that one key is never in the hands of two members. Their batches take turns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 
 from zcluster.client.log import LOGGER

@@ -4,8 +4,6 @@ That can happen only where the streams are in another system than the keys. Ther
 newest record that its partition has fetched. A record that replaces a lost one is appended later, and so is newer.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from zcluster.client.steps import Steps

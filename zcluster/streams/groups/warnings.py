@@ -1,7 +1,5 @@
 """The notices about a consumer's habits, whose causes in a deployed one `attempt` explains."""
 
-from __future__ import annotations
-
 from typing import Final
 
 SINGLE_RECORDS: Final = (

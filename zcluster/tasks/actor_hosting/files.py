@@ -11,8 +11,6 @@ must come back. Like all files in run/, these are not synced. The exception is t
 because the earlier record would bring the actor back after a power cut.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Container
 from contextlib import suppress

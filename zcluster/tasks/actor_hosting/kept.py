@@ -8,8 +8,6 @@ the record in run/, which is the one that callers wait for. So an actor that has
 dormant (see `records`), and no incarnation number is used twice.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

@@ -12,8 +12,6 @@ then stays on disk, and the next router tries again. Ending a dormant actor, or 
 removes the recipe.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 import msgspec

@@ -14,8 +14,6 @@ Rules:
 `records` has the states. Files, sockets and the evidence of deaths belong to `router`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, Final

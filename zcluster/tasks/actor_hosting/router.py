@@ -6,8 +6,6 @@ A worker is told of a placement only after the placement is stored. So a restart
 alone, without waiting for any worker, and never starts an incarnation a second time. A disk thread stores the records.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections import deque

@@ -9,8 +9,6 @@ log and to the actor's creator. Calls to the actor do not pass through the worke
 is constructed again.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The async facade for tasks, `AsyncTasks`, and ways to await several tasks. All work in any event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """The thread that runs the done-callbacks of a connection's futures."""
 
-from __future__ import annotations
-
 import queue
 import sys
 import threading

@@ -4,8 +4,6 @@ The calls made in one iteration of an event loop are buffered and flushed togeth
 call is flushed at once. All results that the connection receives together reach the loop in one wake-up.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from concurrent.futures import CancelledError

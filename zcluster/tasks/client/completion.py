@@ -5,8 +5,6 @@ that raised an exception there would leave a condition locked, and the connectio
 future.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import threading
 from collections import deque

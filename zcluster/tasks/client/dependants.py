@@ -12,8 +12,6 @@ ended. So no finished input is lost when a runner, a worker or the router dies, 
 graph.
 """
 
-from __future__ import annotations
-
 import warnings
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Start the runner processes for a pool that has `import_script=True`, or for a port with `cluster`."""
 
-from __future__ import annotations
-
 from zcluster import errors
 from zcluster.system import outsiders
 from zcluster.tasks.client.backend import TaskBackend

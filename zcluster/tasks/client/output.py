@@ -9,8 +9,6 @@ usual time. Only a line that is longer than a pipe's atomic write can block that
 After a restart, routers and workers send again whatever was not acknowledged. The serial numbers reveal the repeats.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol

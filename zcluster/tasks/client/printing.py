@@ -3,8 +3,6 @@
 The streams are looked up for every write, so that notebooks and `redirect_stdout` receive the output too.
 """
 
-from __future__ import annotations
-
 import io
 import select
 import sys

@@ -3,8 +3,6 @@
 A worker keeps the data in a file in memory. Each call maps that file copy-on-write.
 """
 
-from __future__ import annotations
-
 import pickle
 import weakref
 from collections.abc import Callable

@@ -10,8 +10,6 @@ program uses keep running. The answers queue behind the program's output, so a s
 time limits.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from typing import Final

@@ -4,8 +4,6 @@ The types of `map` check the function's parameters against up to four iterables.
 overloads, which are written here once for blocking maps and once for async maps.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
 from typing import Any, Protocol, TypedDict, TypeVar, Unpack, cast, overload

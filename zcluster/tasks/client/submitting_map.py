@@ -1,7 +1,5 @@
 """`Executor.map` for a subclass that overrides `submit`. As in concurrent.futures, every task goes through `submit`."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future

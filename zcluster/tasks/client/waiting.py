@@ -7,8 +7,6 @@ finished input only appends its dependant to `due`, so a chain of any length com
 loop, without recursion.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final

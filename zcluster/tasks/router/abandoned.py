@@ -6,8 +6,6 @@ another client may hold state of that client, so the program is notified of the 
 setting is not the default, because the abandoned run keeps its locks and its child processes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The dispatcher's output: everything to be sent at the end of a loop iteration, grouped by receiver."""
 
-from __future__ import annotations
-
 import msgspec
 
 from zcluster.tasks import protocol as p

@@ -12,8 +12,6 @@ waits for a read.
 Not here: what happens to the tasks of a client whose backlog is full (`worker.output`).
 """
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Callable, Iterator

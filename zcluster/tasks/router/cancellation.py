@@ -7,8 +7,6 @@ task has left its worker (`complete`), has turned out to be running (`decline`),
 A client that cancels many tasks one by one asks the router to pause its other tasks; see `client.cancellation`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from itertools import chain
 from typing import Final

@@ -1,7 +1,5 @@
 """The router's definition cache: the functions, globals and contexts that tasks refer to by key. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from zcluster.tasks.protocol import Context, Definition

@@ -5,8 +5,6 @@ A definition is sent to a worker once per connection, with the first task that n
 client relies on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """When the router splits a running chunk, and into which parts. Pure. `tasks.cuts` describes the whole exchange."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from zcluster.base.types import MS, Nanoseconds

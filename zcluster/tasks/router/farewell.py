@@ -12,8 +12,6 @@ The client sends those to the next router as new tasks, and resubmits the others
 no farewell resubmits its tasks as it does after a crash.
 """
 
-from __future__ import annotations
-
 from zcluster.tasks.protocol import NO_RERUN, TaskId
 from zcluster.tasks.router.dispatcher import Dispatcher
 

@@ -1,7 +1,5 @@
 """The router's socket for clients: decodes their messages for the dispatcher, and delivers its updates in order."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 A check visits every task, so the router itself never runs one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

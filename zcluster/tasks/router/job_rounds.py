@@ -9,8 +9,6 @@ The router need not know which queue a job belongs to. Within one queue, the job
 are ahead of a more urgent one.
 """
 
-from __future__ import annotations
-
 from zcluster.tasks.router.task import QUEUED, TaskRecord
 
 

@@ -1,7 +1,5 @@
 """The router's answers to status requests and to the queries of `tasks.queries`, which documents their fields."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping

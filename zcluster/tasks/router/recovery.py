@@ -11,8 +11,6 @@
 The dispatcher decides what happens to a task that no worker reports.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final

@@ -9,8 +9,6 @@ otherwise fail.
                                              continue after the last pause, the task uses a retry or fails
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from typing import Final

@@ -7,8 +7,6 @@ tap infers that it has returned to the queue. While there is no recording, the t
 recordings (`Tap.look`).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -10,8 +10,6 @@ The router's status shows both kinds of failure. The events and the log get the 
 REPORT_NS. A failure that ends the policy is always reported.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import time

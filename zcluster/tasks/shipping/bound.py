@@ -6,8 +6,6 @@ earlier one, it needs the same context. If its data is the same too, it also has
 A callable object is recognized only if it is the same in both respects, and only without running any of its code.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 from functools import partial

@@ -10,8 +10,6 @@ Module and variable name a global, and are empty for all other kinds. The one ex
 definition of the program itself, which is a bare pickle (see `description`).
 """
 
-from __future__ import annotations
-
 import enum
 import mmap
 import struct

@@ -5,8 +5,6 @@
 It holds the program's environment variables and its authentication key, so its repr shows nothing.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import sys

@@ -3,8 +3,6 @@
 Each such runner imports this module, so it needs none of the modules that rebuild a program.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from functools import partial

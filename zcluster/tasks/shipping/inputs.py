@@ -8,8 +8,6 @@ Nothing is unpickled on the way, and data in a shared file stays there: the pick
 router, the worker and `calls.run_call`, the result is a payload like any other.
 """
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final

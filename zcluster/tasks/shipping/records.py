@@ -10,8 +10,6 @@ Python documents that only for objects with a buffer, but `persistent_load`, the
 as long. So this way is tried at first use. Where it fails, nothing counts as a record, and each is pickled as usual.
 """
 
-from __future__ import annotations
-
 import operator
 import pickle
 import sys

@@ -8,8 +8,6 @@ of its own. `namespace` returns the script's globals in both cases. An installed
 as a script if it has a guard, is no package's `__main__.py`, and is outside the standard library and zcluster.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import re

@@ -9,8 +9,6 @@ submitted function reads it by name, and is compared only for the functions that
 Threads: `Selector.covers` runs in any thread, and everything else under the lock of `program`.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 import sys

@@ -4,8 +4,6 @@ Each call must still have its own copies, and its own error. So the values share
 of the program runs when they are pickled or loaded. All others are `payload.Separate` or `payload.PickledResult`.
 """
 
-from __future__ import annotations
-
 import pickle
 import sys
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@
 that, and its background threads must not change what its runners see. Functions and arguments must be importable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

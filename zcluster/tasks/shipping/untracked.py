@@ -8,8 +8,6 @@ An older object refers to a function or class by its global name, and a runner b
 once such a name is defined again, each runner first enters an EARLIER context, in which it builds those objects.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from operator import attrgetter

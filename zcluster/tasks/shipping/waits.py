@@ -4,8 +4,6 @@ A notice names a global once its checks of over a millisecond add up to a second
 The same limits hold for the time that goes into pickling a global again, if it has changed at least ten times.
 """
 
-from __future__ import annotations
-
 import gc
 import threading
 import time

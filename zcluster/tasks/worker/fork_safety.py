@@ -10,8 +10,6 @@ this module asks the kernel. A thread is harmless only in these cases:
 If the kernel cannot list the threads, or the trial fork fails, forking counts as unsafe.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -7,8 +7,6 @@ On a private cluster, the runner also gets the program's standard output and err
 those streams. The calls then write to them directly, as in the standard pool.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

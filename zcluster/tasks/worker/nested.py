@@ -7,8 +7,6 @@ it asks the node's zygote for an extra runner, gives that runner the one task, a
 process dies, the extra runner is killed too.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import time

@@ -8,8 +8,6 @@ the pipe's reading end is closed, the runner's process group is killed. So no ru
 imports the script.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -20,8 +20,6 @@ One thread serves the requests and starts the replacements. From `serve` until `
 `_children`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -7,8 +7,6 @@ later change takes its cell. All replicas write the same cells, so a checksum te
     [checksum u32][length u32][MessagePack of the change]
 """
 
-from __future__ import annotations
-
 import struct
 from binascii import crc32
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@
 There is no lock. Every step leaves the copies valid, so threads and signal handlers may use them at any moment.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

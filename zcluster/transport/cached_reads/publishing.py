@@ -3,8 +3,6 @@
 The store does not know the table. Its history for watchers already lists the key of every change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

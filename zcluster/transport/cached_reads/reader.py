@@ -4,8 +4,6 @@ Rows are read with `pread`, from the same pages that the replicas have mapped. A
 but would kill the program with SIGBUS if the file were cut short.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

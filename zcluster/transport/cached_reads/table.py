@@ -10,8 +10,6 @@ revision of the last change that its node has applied to a key of the row. It ne
 The layout and the hash are part of cluster version 7: replicas and clients of different releases share one table.
 """
 
-from __future__ import annotations
-
 import struct
 from array import array
 from binascii import crc32

@@ -5,8 +5,6 @@
 The file is never synced, and `down` removes it. Its owner writes it, and the cluster's group may only read it.
 """
 
-from __future__ import annotations
-
 import stat
 from typing import Final
 

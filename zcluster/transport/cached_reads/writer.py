@@ -5,8 +5,6 @@ that no file has the name. Without a file, as on a full disk, clients make ordin
 then waits CONFIRM_EVERY_NS, because a file of another replica may have come and gone since the last look.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import stat

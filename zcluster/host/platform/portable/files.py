@@ -1,7 +1,5 @@
 """Files without names, durability, and marks."""
 
-from __future__ import annotations
-
 import errno
 import struct
 import sys

@@ -1,7 +1,5 @@
 """Waiting for descriptors, with poll(2) and pipes. Datagrams and pipes."""
 
-from __future__ import annotations
-
 import select
 import sys
 import weakref

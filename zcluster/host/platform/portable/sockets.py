@@ -7,8 +7,6 @@ message is one cell of a fixed size, which is small enough for kernels to write 
 macOS: below the socket's low-water mark). A longer message travels in an unlinked file that is attached to its cell.
 """
 
-from __future__ import annotations
-
 import array
 import atexit
 import errno

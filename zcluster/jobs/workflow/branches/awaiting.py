@@ -1,7 +1,5 @@
 """The body's side of an event: awaiting a step, a sleep, an arrival or a call on another thread."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import math

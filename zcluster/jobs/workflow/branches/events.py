@@ -1,7 +1,5 @@
 """The end of a step, a sleep or a thread's call, on its way to the body of a workflow."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

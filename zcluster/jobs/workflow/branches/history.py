@@ -6,8 +6,6 @@ Entries collect in memory. They are written before the workflow does anything th
 crash loses has had no consequence. A step that is stored but has no entry counts as having ended after all entries.
 """
 
-from __future__ import annotations
-
 import threading
 from typing import Final, NamedTuple
 

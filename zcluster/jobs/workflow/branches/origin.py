@@ -8,8 +8,6 @@ Its stored steps show their release. One that had stored none is recognized at i
     outcome/untimed waits
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from zcluster.jobs.values import NONE

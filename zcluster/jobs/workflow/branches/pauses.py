@@ -18,8 +18,6 @@ For a workflow, this means:
 * A delay that is computed from a date follows that date.
 """
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_left, insort
 from collections.abc import Collection, Iterator

@@ -6,8 +6,6 @@ caller's context variables and task-scoped SQL session. So the step stays in its
 replaced by a gate, which passes on every cancellation but those.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import Coroutine

@@ -4,8 +4,6 @@ A timer is named after the turn in which it was set, its kind and its delay. Its
 because `as_completed` creates its tasks in an arbitrary order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -10,8 +10,6 @@ An object that is itself a global is written as its name. A runner makes a new o
 globals that name it are then pickled again too.
 """
 
-from __future__ import annotations
-
 import itertools
 import types
 from collections import Counter

@@ -17,8 +17,6 @@ Big data is compared only for the functions that read it.
 Invariant: what cannot be compared counts as changed, so at worst it is sent again.
 """
 
-from __future__ import annotations
-
 import enum
 import pickle
 import sys

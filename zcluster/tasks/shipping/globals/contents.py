@@ -3,8 +3,6 @@
 Two values may have equal pickles, and yet differ in which of their objects they share with each other or a third one.
 """
 
-from __future__ import annotations
-
 import collections
 import functools
 import itertools

@@ -6,8 +6,6 @@
 An object that the script has put into a module is sent as the script's own.
 """
 
-from __future__ import annotations
-
 import sys
 import types
 import weakref

@@ -6,8 +6,6 @@ addresses, so both sides know these objects by their `id`. A global that changes
 to any such objects inside it.
 """
 
-from __future__ import annotations
-
 import functools
 import io
 import mmap

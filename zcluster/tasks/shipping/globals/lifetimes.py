@@ -6,8 +6,6 @@ again would stay unflushed, and a loop of pools would keep them all. So it refer
 What the runners share with the program must stay: a lock or a proxy would fail, and shared memory would be reused.
 """
 
-from __future__ import annotations
-
 import types
 from collections.abc import Iterable
 from typing import Any

@@ -9,8 +9,6 @@ The merged value shares its objects as the program's does. A part that the progr
 own object if that keeps the sharing. Otherwise the runner's changes go into the program's object.
 """
 
-from __future__ import annotations
-
 import _thread
 import collections
 import functools

@@ -7,8 +7,6 @@ Where the kernel cannot track writes (`platform.pages`), and for memory that oth
 checksum is compared instead.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 from typing import Any, Final

@@ -4,8 +4,6 @@ A function is *harmless* if it can reach only the globals that it names; a submi
 *reflective* if it may look globals up by a computed name; its tasks then get all of them.
 """
 
-from __future__ import annotations
-
 import builtins
 import re
 import sys

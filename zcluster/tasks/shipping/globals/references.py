@@ -1,7 +1,5 @@
 """Record which globals and scattered values a pickle refers to, so that the task's context can include them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Compare PyTorch's models and tensors. A tensor's pickle holds an address, and some models have no pickle at all."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 import zlib

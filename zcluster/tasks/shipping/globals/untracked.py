@@ -12,8 +12,6 @@ A global is *older* if it existed at that moment, and otherwise *later*.
   6. The program may drop the object of an older global; see `lifetimes`.
 """
 
-from __future__ import annotations
-
 import builtins
 import copy
 import sys

@@ -17,8 +17,6 @@ A global array over a `multiprocessing.Array` or a `SharedMemory` stays shared t
 is copied, with a warning.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

@@ -1,7 +1,5 @@
 """Find the names that a code object uses, by reading its bytecode."""
 
-from __future__ import annotations
-
 import marshal
 import opcode
 import types

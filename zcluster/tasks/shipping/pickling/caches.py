@@ -4,8 +4,6 @@ A cache keeps no trace of being cleared. So each one that is sent or described g
 and counts the calls. `setup.settings` sends the counts. Caches go by the module and qualified name of their function.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 import weakref

@@ -10,8 +10,6 @@ class. It is sent with its attributes, which replace those of the receiver's. A 
 that the hooks have stored cannot be loaded.
 """
 
-from __future__ import annotations
-
 import abc
 import enum
 import functools

@@ -3,8 +3,6 @@
 cloudpickle is imported on first use, because most submitted functions can be pickled by name.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 import types

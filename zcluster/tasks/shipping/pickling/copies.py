@@ -5,8 +5,6 @@ PyTorch registers reducers with `multiprocessing` that move a tensor into shared
 `copying`. There a registered reducer is used only for a type that cannot pickle itself.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -11,8 +11,6 @@ Outside `collecting`, a future refuses to be pickled, with an error that says wh
 A `TaskFuture` reduces itself. For other futures, a pickler's `reducer_override` must call `reduce_future`.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future

@@ -13,8 +13,6 @@ task, or to make the object in an initializer.
 Not here: a global that the script visibly makes without a seed. Each runner makes that anew (`globals.variables`).
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import random

@@ -4,8 +4,6 @@ Until its first use, the name of a lazy import holds a `LAZY` object, whose repr
 `import a.b` and `from a import b`, so the functions here also need the name of the variable.
 """
 
-from __future__ import annotations
-
 import sys
 import weakref
 from collections.abc import Container

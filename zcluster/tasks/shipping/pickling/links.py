@@ -3,8 +3,6 @@
 A pickle leads to such an object by the name of a global, or by a token that stands beside a copy of the object.
 """
 
-from __future__ import annotations
-
 import types
 import weakref
 from collections.abc import Mapping

@@ -22,8 +22,6 @@ set-up. Its label only shows whether the program's changes are missing. If a glo
 and its attributes differ when that global is sent, a notice says so. The remedy is to change a copy instead.
 """
 
-from __future__ import annotations
-
 import _thread
 import functools
 import importlib

@@ -3,8 +3,6 @@
 `unittest.mock` has no public way to read a configuration, so this module reads its private attributes.
 """
 
-from __future__ import annotations
-
 import sys
 import types
 from typing import Any, Final

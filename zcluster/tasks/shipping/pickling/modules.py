@@ -16,8 +16,6 @@ A namespace keeps its name whichever module is `__main__` later, since another t
 So a function reads the globals that it was defined in, also where each run has a `__main__` of its own.
 """
 
-from __future__ import annotations
-
 import builtins
 import functools
 import importlib

@@ -15,8 +15,6 @@ The program must keep the object alive while tasks use it. Mutexes that a runner
 Threads: the program has one that accepts connections, and one for each runner thread that connects.
 """
 
-from __future__ import annotations
-
 import array
 import itertools
 import os

@@ -17,8 +17,6 @@ There is one `Pickler`. Its `Style` holds the rules that depend on what is writt
     data = Pickler(ARGUMENT, names).dumps(value)
 """
 
-from __future__ import annotations
-
 import copyreg
 import enum
 import functools

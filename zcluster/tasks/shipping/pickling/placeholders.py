@@ -4,8 +4,6 @@ No remedy is `import_script=True`. It runs the script's top again, so it repeats
 it loses all that the program does below its guard. That turns an error into a wrong answer.
 """
 
-from __future__ import annotations
-
 import warnings
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Pickle with the standard pickler, and helpers for any pickler. This module imports quickly."""
 
-from __future__ import annotations
-
 import io
 import pickle
 import threading

@@ -6,8 +6,6 @@ The receiver is either the program, which loads results, or one of its runners, 
 A pickle that contains code or refers to a global names this module. `program` relies on that to recognize such pickles.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import io

@@ -4,8 +4,6 @@ These are the reducers for `arrays`, and those that the program and its librarie
 `multiprocessing`. The objects of `multiprocessing` itself are handled by this package's module of that name.
 """
 
-from __future__ import annotations
-
 import copyreg
 import pickle
 import socket

@@ -4,8 +4,6 @@ Two kinds of value travel differently. Arrays use out-of-band buffers, and arriv
 call stays with the program, because several runners may load one pickle; see this package's `multiprocessing`.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import sys

@@ -4,8 +4,6 @@ plain     numbers, strings, bytes and None
 frozen    cannot change in place, so that comparing identities is enough to detect a change
 """
 
-from __future__ import annotations
-
 import _thread
 import builtins
 import enum

@@ -1,7 +1,5 @@
 """Find in its bytecode which data of its library a function may change, so that `module_state` can send that data."""
 
-from __future__ import annotations
-
 import dis
 import inspect
 import itertools

@@ -6,8 +6,6 @@
 The environment may hold secrets, so nothing here has a repr that shows it.
 """
 
-from __future__ import annotations
-
 import _warnings
 import pickle
 import sys

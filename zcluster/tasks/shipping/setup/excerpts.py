@@ -14,7 +14,6 @@ The functions in the arguments and conditions run again, under the limits of `re
 the script's variables are dropped. The other statements of a `try` block are not run.
 """
 
-from __future__ import annotations
 import __future__
 
 import ast

@@ -9,8 +9,6 @@ down. No record is dropped. A message is its length (u32) and a pickle; an empty
 Not here: which records take this way (`logs`).
 """
 
-from __future__ import annotations
-
 import logging
 import pickle
 import socket

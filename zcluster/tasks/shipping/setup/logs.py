@@ -12,8 +12,6 @@ A runner that is a fork of the program keeps the handlers that it has inherited.
 do the handlers that a module creates at import or that an initializer adds.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import pickle

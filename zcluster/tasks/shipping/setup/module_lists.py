@@ -10,8 +10,6 @@ outweighs the slot, when an earlier item changes, and when a new item shares an 
 another global, or brings code that the list did not have.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import is_
 from typing import Any, Final

@@ -6,8 +6,6 @@
 The value's slot stays as it is. A second slot, whose path begins with OWN_PARTS, lists the parts.
 """
 
-from __future__ import annotations
-
 import io
 import pickle
 import types

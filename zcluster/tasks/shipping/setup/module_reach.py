@@ -7,8 +7,6 @@ that any reached code names. A class is reached with all its attributes, since a
 module whose attributes the code looks up by computed names. A lazy import reaches what it would give.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 import sys

@@ -5,8 +5,6 @@ More is sent of an attribute that is *detailed*: a submitted function reaches it
 rebound since zcluster first saw the module. Of a library, only the attributes that the program assigns are described.
 """
 
-from __future__ import annotations
-
 import abc
 import enum
 import functools

@@ -13,8 +13,6 @@ A value that cannot be sent becomes a placeholder. The exception is what a modul
 that it opens on first use: that stays as it was imported, so that the runner makes its own.
 """
 
-from __future__ import annotations
-
 import collections
 import enum
 import functools

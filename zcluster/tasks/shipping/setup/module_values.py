@@ -37,8 +37,6 @@ What a task finds in an attribute of the program's own modules:
     the standard library, freezegun and pyfakefs give a warning instead.
 """
 
-from __future__ import annotations
-
 import functools
 import io
 import itertools

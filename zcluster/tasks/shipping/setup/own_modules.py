@@ -5,8 +5,6 @@ sent, and switches to other code only after the program has reloaded the module.
 modules, which a runner does read from disk.
 """
 
-from __future__ import annotations
-
 import ast
 import collections
 import functools

@@ -4,8 +4,6 @@ A module cannot be replaced by a placeholder, since other modules hold it. So it
 one of its attributes raises. Tasks that do not use the library are not affected.
 """
 
-from __future__ import annotations
-
 import sys
 import types
 from collections.abc import Iterator

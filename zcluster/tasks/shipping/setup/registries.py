@@ -5,8 +5,6 @@ keeps the entries that its imports or its initializer have added. A reader leave
 and a writer removes the entry if its value is None.
 """
 
-from __future__ import annotations
-
 import builtins
 import copy
 import encodings

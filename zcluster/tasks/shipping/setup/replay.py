@@ -4,8 +4,6 @@ The call has already had its effect on the outside world, in the program. So whi
 files, use connections or a cluster, or start processes or threads. This guards against accidents; it is no sandbox.
 """
 
-from __future__ import annotations
-
 import copy
 import importlib
 import logging

@@ -26,8 +26,6 @@ Close a gap with a warning, not with another name in the patterns below.
 tests/unit/tasks/shipping/test_replay_patterns.py has a table of examples for each pattern.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import contextvars

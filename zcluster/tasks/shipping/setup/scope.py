@@ -8,8 +8,6 @@
 Data is returned as a copy, so no mutable object of the script leaves this module.
 """
 
-from __future__ import annotations
-
 import ast
 import builtins
 import copy

@@ -22,8 +22,6 @@ These stay out, although a call at the top of the script may be repeated:
 An object in a setting that cannot be sent becomes a placeholder. `applying` handles a setting that cannot be written.
 """
 
-from __future__ import annotations
-
 import binascii
 import functools
 import gc

@@ -4,8 +4,6 @@ Conditions and loops are followed as far as `scope` knows their values, and so a
 Whatever lies behind a value that is not known is listed as uncertain.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import sys

@@ -3,8 +3,6 @@
 The answer errs towards "may": scopes are not told apart, and a function may run wherever its name is mentioned.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 import types

@@ -14,8 +14,6 @@ some thousands of lines of reached code.
 The search errs towards finding nothing. `places` has its values, and `rules` says what follows from the writes.
 """
 
-from __future__ import annotations
-
 import array
 import ast
 import builtins

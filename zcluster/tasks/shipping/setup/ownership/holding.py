@@ -6,8 +6,6 @@
 A runner applies a slot only when it changes, so its own data survives. A new runner gets the start.
 """
 
-from __future__ import annotations
-
 import functools
 import types
 from contextlib import suppress

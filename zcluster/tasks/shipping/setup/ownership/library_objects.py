@@ -14,8 +14,6 @@ it, or if only tasks fill it on first use. The program's change then gives a not
 the script, a cell or a test assigns by name.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 import types

@@ -7,8 +7,6 @@ single fields from it, as in `audit.state.limit`. A script on standard input, or
 public data of the modules that it imports.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import types

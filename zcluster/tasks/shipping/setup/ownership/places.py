@@ -6,8 +6,6 @@ A step names its holder by `id`, so it finds an object under any of its names, a
 Nothing here runs code of the program: no property, no `__getattr__` and no `__iter__`.
 """
 
-from __future__ import annotations
-
 import array
 import collections
 import enum

@@ -26,8 +26,6 @@ Notes on the rows:
     != now:`), numbers new keys (`ids[word] = len(ids)`), removes certain items, or only assigns.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 import types

@@ -12,8 +12,6 @@ content, so the submit or the shutdown raises `Conflict`. A change goes unreport
 comparison, or hides it behind a change that a submit finds at once.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from zcluster.host.platform.clock import monotonic

@@ -3,8 +3,6 @@
 A submit only notes its code. That code is searched when `rules` first asks about it.
 """
 
-from __future__ import annotations
-
 import functools
 import types
 import weakref
