@@ -2,7 +2,8 @@
 """Things that may not be in the code, and for which ruff has no rule.
 
 In the library (the `zcluster` package): the module-level functions of `random` (a seeded `random.Random` is handed in
-instead), and outside `host/platform` the paths and calls that differ by kernel. In its docstrings: a note to finish
+instead), and outside `host/platform` and `host/primitives.py` the paths and calls that differ by kernel.
+In its docstrings: a note to finish
 something later, a section that runs on from the text, and the usual phrases that restate an exception's name and give
 no cause.
 """
@@ -47,7 +48,7 @@ def check_randomness(path: Path, tree: ast.Module) -> Iterator[str]:
 
 
 def check_kernel_calls(path: Path, text: str) -> Iterator[str]:
-    if path.parts[1:3] != ("host", "platform"):
+    if path.parts[1:3] not in (("host", "platform"), ("host", "primitives.py")):
         for found in _KERNEL.finditer(text):
             line = text.count("\n", 0, found.start()) + 1
             yield f"{path}:{line}: {found[0]} differs by kernel; use zcluster.host.platform"

@@ -13,9 +13,9 @@ from enum import Enum
 from typing import Any, Final, NamedTuple, Protocol
 
 from zcluster.host.guest.unfaked import fcntl, open, os
-from zcluster.host.memory import REORDERS_STORES as REORDERS_STORES  # noqa: PLC0414
-from zcluster.host.memory import fence as fence  # noqa: PLC0414
 from zcluster.host.platform.clock import monotonic
+from zcluster.host.primitives import REORDERS_STORES as REORDERS_STORES  # noqa: PLC0414
+from zcluster.host.primitives import fence as fence  # noqa: PLC0414
 
 TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 SOCKET_PATH_BYTES_MAX: Final = 107 if sys.platform == "linux" else 103

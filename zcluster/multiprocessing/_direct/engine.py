@@ -19,7 +19,7 @@ from multiprocessing.connection import Connection
 from pickle import loads
 
 from zcluster.host.guest.signals import now
-from zcluster.host.memory import fence, new_file
+from zcluster.host.primitives import fence, new_file
 from zcluster.multiprocessing._direct import wire, worker
 from zcluster.multiprocessing._direct.wire import BLOCK_BYTES, END, INLINE_BYTES, OUTCOME, RING_BYTES, TAKEN, ValueFile
 

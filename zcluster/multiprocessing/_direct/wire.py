@@ -30,7 +30,7 @@ from struct import Struct
 from types import BuiltinFunctionType, FunctionType
 
 from zcluster.host.guest.children import name_the_remedy
-from zcluster.host.memory import new_file
+from zcluster.host.primitives import new_file
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

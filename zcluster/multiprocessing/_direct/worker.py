@@ -18,7 +18,7 @@ from pickle import loads
 
 from zcluster.host.guest import children, modules
 from zcluster.host.guest.signals import now
-from zcluster.host.memory import REORDERS_STORES, fence
+from zcluster.host.primitives import REORDERS_STORES, die_at_hang_up, fence
 from zcluster.multiprocessing._direct import wire
 from zcluster.multiprocessing._direct.wire import (
     END,
@@ -59,7 +59,7 @@ def main(files: Sequence[Connection[Any, Any]], place: int, wrap_error: WrapErro
     modules.forget_unfinished()
     for file in files:
         os.set_inheritable(file.fileno(), False)
-    children.die_at_hang_up(files[3].fileno())
+    die_at_hang_up(files[3].fileno())
     initializer, initargs, calls_max = setup
     try:
         if initializer is not None:
