@@ -308,7 +308,7 @@ def a_port_starts_no_cluster_and_leaves_nothing():
         for child in psutil.Process().children(recursive=True):
             with suppress(psutil.NoSuchProcess):
                 assert not [word for word in child.cmdline() if word.startswith("zcluster.")]
-        assert [path for path in Path("temporary").rglob("*") if "pymp-" not in str(path)] == []
+        assert list(Path("temporary").iterdir()) == []
         assert "zmq" not in sys.modules
 
     def held():
@@ -316,11 +316,11 @@ def a_port_starts_no_cluster_and_leaves_nothing():
         mapped = [line for line in Path("/proc/self/maps").read_text().splitlines() if "(deleted)" in line]
         return psutil.Process().num_fds(), threading.active_count(), len(mapped), psutil.Process().children(True)
 
-    os.mkdir("temporary")
-    tempfile.tempdir = os.environ["TMPDIR"] = os.environ["ZCLUSTER_HOME"] = os.path.relpath("temporary")
     with multiprocessing.Pool(1) as standard:  # starts the standard library's own servers
         standard.apply(int)
     del standard
+    os.mkdir("temporary")
+    tempfile.tempdir = os.environ["TMPDIR"] = os.environ["ZCLUSTER_HOME"] = os.path.relpath("temporary")
     before = held()
     use_both_ports(look)
     assert mp.active_children() == []
