@@ -83,6 +83,12 @@ class Place:
         self.cells, self.ring = wire.split_page(memory, number)
         self.process: BaseProcess | None = None
 
+    def has_exited(self) -> bool:
+        try:
+            return self.process is not None and self.process.exitcode is not None
+        except ValueError:  # the program has closed the `Process`, which it can only after the exit
+            return True
+
     def read_ring(self, end: int) -> bytes:
         if (size := end - self.cells[TAKEN]) <= 0:
             return b""
@@ -214,10 +220,8 @@ class Engine:
                 self._poll.register(place.process.sentinel, select.POLLIN)
             if (self.waiting or self.flying or self._is_ending) and now() >= watch_at:
                 watch_at = now() + WATCH_S
-                for sentinel, place in list(self._watched.items()):
-                    with suppress(ValueError):  # the program has closed the `Process`; its sentinel tells
-                        if place.process is not None and place.process.exitcode is not None:
-                            self._bury(sentinel)
+                for sentinel in [sentinel for sentinel, place in self._watched.items() if place.has_exited()]:
+                    self._bury(sentinel)
                 continue
             self.fill()
             if self.is_closed and not (self.waiting or self.flying or self._is_ending or self._started):
