@@ -77,7 +77,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 from zcluster.errors import Conflict
 from zcluster.host.guest import modules
 from zcluster.host.guest.leaving import after_last_client
-from zcluster.host.guest.signals import wait_checking_signals
+from zcluster.host.guest.threads import wait_checking_signals
 from zcluster.host.platform.clock import monotonic
 
 F = TypeVar("F", bound=Callable[..., Any])

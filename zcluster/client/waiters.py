@@ -5,7 +5,7 @@ from collections import deque
 from collections.abc import Callable
 
 from zcluster.base.types import NEVER, Nanoseconds
-from zcluster.host.guest.signals import wait_checking_signals
+from zcluster.host.guest.threads import wait_checking_signals
 from zcluster.host.platform.clock import monotonic_ns
 
 

@@ -8,18 +8,16 @@ from _thread import allocate_lock, start_new_thread
 from contextlib import suppress
 from importlib import import_module
 
-REORDERS_STORES = os.uname().machine not in ("x86_64", "amd64", "i686")
-"""Whether another processor may see this one's writes out of order, unless there is a `fence` between them."""
+IS_X86 = os.uname().machine in ("x86_64", "amd64", "i686")
+"""Such a processor keeps its stores in order, and its loads, without `keep_order`."""
 _F_SETSIG = 10
 
 
-def fence() -> None:
-    """Order this thread's accesses to shared memory: a release that is followed by an acquisition does that."""
-    lock = allocate_lock()
-    lock.acquire()  # on x86, any atomic instruction is enough
-    if REORDERS_STORES:
-        lock.release()
-        lock.acquire()
+def keep_order() -> None:
+    """Order this thread's accesses to shared memory, in the way of `platform.fence`."""
+    with (lock := allocate_lock()):
+        pass
+    lock.acquire()
 
 
 def new_file() -> int:

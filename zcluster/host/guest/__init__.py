@@ -3,8 +3,7 @@
     fakes      what pyfakefs and freezegun have replaced
     unfaked    the real `os`, `fcntl` and `open`, for descriptors and for a cluster's files
     modules    keeping each module of zcluster loaded once, when a test resets `sys.modules`
-    threads    background threads that outlive an exception
-    signals    waiting in the main thread without missing a signal
+    threads    background threads that outlive an exception, and waits that miss no signal
     leaving    what happens when the last client closes
     children   what a pool needs if `multiprocessing` starts its workers
 

@@ -7,6 +7,7 @@ import signal
 import sys
 import termios
 import time
+from _thread import allocate_lock
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
@@ -14,8 +15,6 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from zcluster.host.guest.unfaked import fcntl, open, os
 from zcluster.host.platform.clock import monotonic
-from zcluster.host.primitives import REORDERS_STORES as REORDERS_STORES  # noqa: PLC0414
-from zcluster.host.primitives import fence as fence  # noqa: PLC0414
 
 TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 SOCKET_PATH_BYTES_MAX: Final = 107 if sys.platform == "linux" else 103
@@ -31,6 +30,8 @@ C_STDOUT: Final = "__stdoutp" if sys.platform == "darwin" else "stdout"
 """The symbol of the C library's standard output."""
 SHARED_MEMORY: Final = "/dev/shm"
 """A directory in memory. Not every system has it."""
+REORDERS_STORES: Final = os.uname().machine not in ("x86_64", "amd64", "i686")
+"""Whether another processor may see this one's writes out of order, unless there is a `fence` between them."""
 CLOCK_BOOTTIME: Final = 7  # on Linux; old builds of conda's Python lack the name
 SOCK_SEQPACKET: Final = 5  # on Linux
 MARK_FILES: Final = "marks"
@@ -161,6 +162,15 @@ def unread_bytes(write_end: int) -> int:
 def has_desktop() -> bool:
     """Whether a browser would open a window of its own, and not take over the terminal."""
     return sys.platform == "darwin" or bool(os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"))
+
+
+def fence() -> None:
+    """Order this thread's accesses to shared memory: a release that is followed by an acquisition does that."""
+    lock = allocate_lock()
+    lock.acquire()  # on x86, any atomic instruction is enough
+    if REORDERS_STORES:
+        lock.release()
+        lock.acquire()
 
 
 def pid_namespace() -> str:

@@ -18,8 +18,8 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 from pickle import loads
 
-from zcluster.host.guest.signals import now
-from zcluster.host.primitives import fence, new_file
+from zcluster.host.guest.threads import now
+from zcluster.host.primitives import keep_order, new_file
 from zcluster.multiprocessing._direct import wire, worker
 from zcluster.multiprocessing._direct.wire import BLOCK_BYTES, END, INLINE_BYTES, OUTCOME, RING_BYTES, TAKEN, ValueFile
 
@@ -93,9 +93,9 @@ class Place:
         if (size := end - self.cells[TAKEN]) <= 0:
             return b""
         start = self.cells[TAKEN] % RING_BYTES
-        fence()
+        keep_order()
         data = b"".join((self.ring[start : start + size], self.ring[: max(0, start + size - RING_BYTES)]))
-        fence()
+        keep_order()
         self.cells[TAKEN] = end
         return data
 

@@ -17,8 +17,8 @@ from importlib import import_module
 from pickle import loads
 
 from zcluster.host.guest import children, modules
-from zcluster.host.guest.signals import now
-from zcluster.host.primitives import REORDERS_STORES, die_at_hang_up, fence
+from zcluster.host.guest.threads import now
+from zcluster.host.primitives import IS_X86, die_at_hang_up, keep_order
 from zcluster.multiprocessing._direct import wire
 from zcluster.multiprocessing._direct.wire import (
     END,
@@ -170,14 +170,14 @@ class _CallLoop:
         assert type(data) is bytes
         data = OUTCOME.pack(verdict, size) + data
         start = end % RING_BYTES
-        if REORDERS_STORES:  # the program must have read what this overwrites
-            fence()
+        if not IS_X86:  # the program must have read what this overwrites
+            keep_order()
         if (over := start + len(data) - RING_BYTES) <= 0:
             ring[start : start + len(data)] = data
         else:
             ring[start:], ring[:over] = data[:-over], data[-over:]
-        if REORDERS_STORES:
-            fence()
+        if not IS_X86:
+            keep_order()
         cells[END] = end + len(data)
 
     def _ring_bell(self, verdict: int = 0, file: ValueFile | None = None) -> float:

@@ -14,7 +14,7 @@ from functools import partial
 from itertools import batched
 
 from zcluster.base.text.notices import notify
-from zcluster.host.guest.signals import join_checking_signals
+from zcluster.host.guest.threads import join_checking_signals
 from zcluster.multiprocessing._pool.line import Line
 
 TYPE_CHECKING = False

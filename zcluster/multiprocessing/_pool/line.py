@@ -5,7 +5,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 
-from zcluster.host.guest.signals import join_checking_signals
+from zcluster.host.guest.threads import join_checking_signals
 
 
 class Line:

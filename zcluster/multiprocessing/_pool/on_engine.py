@@ -7,7 +7,7 @@ from multiprocessing import pool as standard
 
 from zcluster.base.text.notices import notify
 from zcluster.host.guest import children
-from zcluster.host.guest.signals import join_checking_signals
+from zcluster.host.guest.threads import join_checking_signals
 from zcluster.multiprocessing._direct import wire
 from zcluster.multiprocessing._direct.engine import Engine
 

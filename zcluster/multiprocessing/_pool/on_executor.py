@@ -22,7 +22,7 @@ from zcluster.base.text.notices import notify
 from zcluster.errors import Conflict, InitializerFailed, NotSupported
 from zcluster.executor import _make_program, _open_pool
 from zcluster.host.guest import leaving
-from zcluster.host.guest.signals import wait_checking_signals
+from zcluster.host.guest.threads import wait_checking_signals
 from zcluster.host.platform import peers
 from zcluster.multiprocessing._pool.private import take_cluster
 from zcluster.tasks.worker import startup

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 
 from zcluster.base.text.notices import notify
-from zcluster.host.guest.signals import wait_checking_signals
+from zcluster.host.guest.threads import wait_checking_signals
 from zcluster.multiprocessing._direct.wire import current_carrier
 from zcluster.multiprocessing._pool.line import Line
 
