@@ -57,7 +57,7 @@ def run(tmp_path, cluster, method):
 
 
 @pytest.mark.medium
-def test_no_later_call_waits_for_a_stuck_neighbour_and_no_item_for_its_input(run):
+def test_no_result_waits_for_a_stuck_neighbour_and_no_item_for_its_input(run):
     assert not run("""
         seen = threading.Semaphore(0)
         def bursts():
@@ -66,8 +66,8 @@ def test_no_later_call_waits_for_a_stuck_neighbour_and_no_item_for_its_input(run
                 seen.acquire()
         with Pool(cluster=CLUSTER) as pool:
             results = pool.imap_unordered(lambda number: hang() if number == 2500 else number, range(5000))
-            later = set(range(2501, 5000))
-            while later: later.discard(results.next(60))
+            assert {results.next(60) for _ in range(4999)} == set(range(5000)) - {2500}
+            assert type(error_of(results.next, 0)) is multiprocessing.TimeoutError
             for number in pool.imap(sum, bursts()):
                 if number % 1000 == 999: seen.release()
         assert number == 2999

@@ -77,7 +77,7 @@ def test_seeds_with_failing_forks_keep_every_promise():
 def test_seeds_with_the_tasks_of_a_pool_keep_every_promise():
     first = (SEED - 1) * 1_000_000
     paths = {path for seed in range(first, first + deep(30)) for path in PoolScenario(seed).run()}
-    assert paths >= {"a cut is lost", "a poison call is given up", "a chunk is divided"}
+    assert paths >= {"a poison call is given up"}
 
 
 def run_loans(scenario, seeds_min, *paths):

@@ -75,11 +75,9 @@ class Pool(multiprocessing.pool.Pool):
       seeds, in an initializer.
     * NumPy arrays and `SharedMemory` are passed in the same way as with `Executor`. So a `numpy.memmap` argument
       arrives read-only; pass `numpy.array(values)` for a copy. A global or an initializer's argument shares its file.
-    * Without `chunksize`, `imap` sends consecutive quick calls to one worker as a batch. So a call must not wait for
-      another call of that `imap`, and the input is read further ahead. A result may wait for a slow call that follows
-      it in its batch, and a process that dies loses its whole batch. `chunksize=1` turns the batching off.
-    * A call in a tight loop of `apply_async` may wait up to 4 ms for the next calls, or until the program waits for a
-      result.
+    * Quick calls are assigned to the workers in advance, round-robin. If one of them is slow, another worker may begin
+      later calls before those that are queued behind the slow one are reassigned.
+    * A call in a tight loop of `apply_async`, or of a quick `imap`, may wait up to 4 ms for the next calls.
 
     Processes:
 
@@ -220,7 +218,7 @@ class Pool(multiprocessing.pool.Pool):
         """Return an iterator of the results, in order. A thread reads the input even if no result is consumed.
 
         Args:
-            chunksize: the number of calls in a task. Quick calls need none.
+            chunksize: the number of calls in a task. In a port, quick calls need none.
             buffersize: read at most this many items ahead of the consumed results, or one chunk if that is more. `join`
                 lifts the limit. With `buffersize`, calls that are submitted after this `imap` may start before its
                 calls.
@@ -247,7 +245,6 @@ class Pool(multiprocessing.pool.Pool):
         if limit is not None and index(limit) < 1:
             raise ValueError(f"buffersize must be 1 or more, not {limit!r}")
         results, size = ResultIterator(self, is_ordered), chunksize or 1
-        results.may_batch = chunksize is None and not self._maxtasksperchild
         self._feeder.imap(results, func, items, size, limit and max(1, limit // size))
         if size == 1:
             return results

@@ -50,7 +50,7 @@ class Receiver:
     """Takes the outcomes of one request.
 
     Attributes:
-        may_batch: its calls may be sent together. For a map, `Backend.attend` follows them at once.
+        may_batch: it is a map whose chunks may be sent together, because `Backend.attend` follows them at once.
         carrier: of the span in which the request was made.
     """
 

@@ -52,7 +52,7 @@ class ImportingProgram(BasicProgram):
     """Workers ask for its runners at `address`."""
 
     is_self_contained = True
-    standard_pickler = _dump_by_value = _dump_argument
+    _dump_by_value = _dump_argument
 
     def __init__(self, address: str) -> None:
         self._definition = Definition(_new_key(), plain_pickle(None), FORKED + address[1:])

@@ -46,29 +46,12 @@ def note_and_die(number):
 
 def a_killed_worker_loses_only_its_call(cluster):
     with mp.Pool(cluster=cluster) as pool:
-        results = pool.imap(note_and_die, range(2000), chunksize=1)
+        results = pool.imap(note_and_die, range(2000))
         assert [next(results) for _ in range(700)] == list(range(700))
         assert_raises(zcluster.WorkerDied, next, results)
         assert list(results) == list(range(701, 2000))
         until(lambda: len(mp.active_children()) == 2)
     assert sorted(map(int, Path("runs").read_text().split())) == list(range(2000))
-
-
-def without_chunksize_a_killed_worker_loses_only_its_batch(cluster):
-    lost = []
-    with mp.Pool(cluster=cluster) as pool:
-        results = pool.imap(note_and_die, range(5000))
-        for number in range(5000):
-            try:
-                assert results.next(60) == number
-            except zcluster.WorkerDied:
-                lost.append(number)
-    assert 700 in lost
-    assert lost == list(range(lost[0], lost[-1] + 1))
-    assert lost[-1] < 4999
-    runs = count_runs()
-    assert set(runs.values()) == {1}
-    assert runs.keys() | lost == set(range(5000))
 
 
 def note(number):
@@ -211,7 +194,6 @@ def an_executor_keeps_its_calls_or_refuses_them(cluster):
 
 PROGRAMS = [
     a_killed_worker_loses_only_its_call,
-    without_chunksize_a_killed_worker_loses_only_its_batch,
     no_call_runs_twice_when_workers_and_the_router_are_killed,
     workers_that_are_killed_while_they_start_are_replaced,
     arrays_travel_in_shared_memory_as_copies,

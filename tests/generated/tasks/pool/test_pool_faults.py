@@ -31,12 +31,12 @@ def draw_habits(rng, kinds):
     return dict(zip(rng.sample(range(CALLS), len(kinds)), kinds, strict=True))
 
 
-def submit(pool, method, function, chunksize=None):
+def submit(pool, method, function):
     """Submit all calls. Return a generator of their outcomes, which waits for them."""
     if method == "apply_async":
         results = [pool.apply_async(function, (number,)) for number in range(CALLS)]
         return (outcome_of(result.get) for result in results)
-    return read_to_the_end(getattr(pool, method)(function, range(CALLS), chunksize))
+    return read_to_the_end(getattr(pool, method)(function, range(CALLS)))
 
 
 def read_to_the_end(iterator):
@@ -71,20 +71,10 @@ def test_call_that_kills_its_runner_is_the_only_one_lost(tmp_path, cluster, numb
     fatal[min(fatal) + 1] = "kill"
     habits = draw_habits(rng, ["slow", "large"] * 2) | fatal
     with open_pool(cluster) as pool:
-        outcomes = list(submit(pool, method, partial(call, tmp_path / "runs", habits), chunksize=1))
+        outcomes = list(submit(pool, method, partial(call, tmp_path / "runs", habits)))
     arrange = Counter if method == "imap_unordered" else list
     assert arrange(outcomes) == arrange(LOST if index in fatal else index for index in range(CALLS))
     assert read_runs(tmp_path / "runs") == Counter(range(CALLS))
-
-
-@pytest.mark.medium
-def test_imap_goes_on_after_a_death_in_a_batch(tmp_path, cluster):
-    with open_pool(cluster) as pool:
-        outcomes = list(submit(pool, "imap", partial(call, tmp_path / "runs", {100: "kill"})))
-        assert list(submit(pool, "imap", abs)) == list(range(CALLS))
-    lost = [index for index, outcome in enumerate(outcomes) if outcome != index]
-    assert 100 in lost and lost == list(range(lost[0], lost[-1] + 1)) and {outcomes[index] for index in lost} == {LOST}
-    assert set(read_runs(tmp_path / "runs").values()) == {1}
 
 
 def run_with_kill(pool, method, victim, runs, rng):

@@ -97,7 +97,6 @@ class Oracle:
         self.in_task = {}  # runner -> the runs of its present task
         self.busy_at = {}  # worker -> when a task last ended there
         self.at_start = {}  # a number of starts -> what to call then
-        self.before_cut = lambda: None  # the router calls it before it tells a client of a cut
         self.on_moment = lambda moment, runner: None  # of a loan; see `looping.MOMENTS`
         self.no_forks_until = {}  # by the name of a worker
         self._last_task = {}
@@ -362,8 +361,6 @@ class Oracle:
             self._calls_in.update((task.id, calls_of(task.flags)) for task in body.tasks)
             self.reached["a task is revoked"] += bool(body.revoked)
         elif kind == p.UPDATE:
-            if body.cuts:
-                self.before_cut()
             self.reached["a chunk is divided"] += bool(body.cuts)
             for cut in body.cuts:  # idle workers alone would explain at most two parts each, and one more
                 self.reached["a chunk is divided at its pace"] += len(cut.lengths) > 2 * kernel.machine.workers + 1
