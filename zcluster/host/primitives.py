@@ -37,7 +37,7 @@ def new_file() -> int:
 
 
 def die_at_hang_up(pipe: int) -> None:
-    """Have this process killed when a pipe, to which nobody writes, loses its last writer."""
+    """Kill this process when the pipe's last writing end is closed. The pipe must carry no data."""
 
     def watch(timeout_ms: int | None) -> None:
         poll = select.poll()

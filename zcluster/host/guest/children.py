@@ -1,4 +1,4 @@
-"""What the program and the workers of a pool need if `multiprocessing` starts those workers."""
+"""Messages and set-up for the pools whose workers `multiprocessing` starts."""
 
 import sys
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 TOKENS_MAX = 2048 // wire.TOKEN_BYTES
 CALL_BYTES = 32
-"""What a call counts besides its pickle, when the unfinished bytes are measured."""
+"""The overhead that is added to each call's pickle when the unfinished bytes are counted."""
 WATCH_S = 0.1
 """The time between two checks of busy workers. A `sentinel` misses a death while a fork of the worker lives on."""
 _IN_FILE = -1

@@ -1,4 +1,4 @@
-"""What the program and its workers exchange.
+"""The messages and the shared memory between a program and its workers.
 
     shared memory   | a page for each worker: its cells, and its ring of outcomes | blocks with the pickles of calls |
     a token         two words: the call's ticket, and `start << 20 | size` of its pickle; the size 0 means a file
@@ -85,7 +85,7 @@ def _is_pickler_replaced() -> bool:
 
 
 class _Foreign(bytes):
-    """What such a pickler has written. It unpickles as the value."""
+    """The output of the program's replacement pickler. It unpickles as the original value."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return methodcaller("loads", bytes(self)), (ForkingPickler,)

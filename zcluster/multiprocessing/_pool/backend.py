@@ -1,4 +1,4 @@
-"""What a `Pool` needs of whatever runs its calls."""
+"""The interface between a `Pool` and the backend that runs its calls."""
 
 from collections.abc import Callable
 from typing import Any, Protocol
